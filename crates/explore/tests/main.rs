@@ -44,6 +44,7 @@ mod replay;
 mod search;
 mod swarm;
 mod voters;
+mod woken_leader;
 mod workers;
 
 /// Starts this binary again with only the test `name`, in which this call runs the scenario.

@@ -42,9 +42,18 @@ impl Deadline {
     #[must_use]
     pub fn left(&self) -> Duration {
         // The monotonic clock stands still during sleep, and the wall clock can be set back.
-        let (instant, wall) = self.began;
-        let by_wall = Duration::from_millis(self.clock.now().0.saturating_sub(wall.0));
-        (self.ttl - self.ttl / 100).saturating_sub(by_wall.max(instant.elapsed()))
+        let elapsed = self.elapsed_by_wall().max(self.began.0.elapsed());
+        (self.ttl - self.ttl / 100).saturating_sub(elapsed)
+    }
+
+    /// The time since its beginning that only the wall clock has counted.
+    pub(crate) fn slept(&self) -> Duration {
+        self.elapsed_by_wall().saturating_sub(self.began.0.elapsed())
+    }
+
+    fn elapsed_by_wall(&self) -> Duration {
+        let (_, wall) = self.began;
+        Duration::from_millis(self.clock.now().0.saturating_sub(wall.0))
     }
 
     /// Waits until at most `rest` is left.

@@ -103,6 +103,8 @@ pub enum RefusalCause {
     HearsLeader,
     #[error("this voter is not much nearer to a majority than the leader")]
     NotNearer,
+    #[error("the disk of this voter is nearly full, so it does not offer to lead")]
+    SuccessorDiskFull,
     #[error("the log of the candidate is behind this one")]
     CandidateBehind,
     #[error("this voter is in another term")]

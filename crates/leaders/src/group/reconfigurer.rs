@@ -9,9 +9,10 @@
 //! | `placement` | chooses the learners of a single voter |
 //! | `founding` | starts the groups of regions |
 //! | `stopping` | frees the seat of a node that stops |
-//! | `distance`, `resignation` | gives up the leadership |
+//! | `distance`, `disk_space`, `resignation` | gives up the leadership |
 
 mod candidates;
+mod disk_space;
 mod distance;
 mod founding;
 mod invitations;
@@ -38,6 +39,7 @@ use crate::protocol::{NodeKey, RequestError, StopOutcome};
 use crate::raft::compaction::purge_for_older_members;
 use crate::raft::voter::Voter;
 use crate::timeouts::CHECK_EVERY;
+use disk_space::DiskSpaceCheck;
 use distance::DistanceCheck;
 use founding::Founding;
 use invitations::{compare_logs, renew_lost_logs};
@@ -88,6 +90,7 @@ pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<StopRequest
         pauses: Pauses::default(),
         founding: Founding::default(),
         placement: Placement::default(),
+        disk_space: DiskSpaceCheck::default(),
         distance: DistanceCheck::default(),
         knows_founder: None,
     };
@@ -117,6 +120,7 @@ struct Reconfigurer {
     pauses: Pauses,
     founding: Founding,
     placement: Placement,
+    disk_space: DiskSpaceCheck,
     distance: DistanceCheck,
     /// Whether the group's id names a known node as its founder. It is cached, because that scans
     /// all members.
@@ -132,6 +136,7 @@ impl Reconfigurer {
         if let Some(checked) = voter.while_advancing(CHANGE_TIMEOUT, self.check()).await {
             checked.or_debug(NOT_CHANGED);
         }
+        self.disk_space.resign_if_full(&voter).await;
         self.distance.resign_if_far(&voter).await;
 
         voter.context.handle.sleep_coalesced(CHECK_EVERY).await;

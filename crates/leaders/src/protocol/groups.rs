@@ -80,7 +80,7 @@ pub enum Rpc {
     FoundWith(super::tasks::Part),
     /// The same for the commands that carry the settings of queues.
     FoundWithSettings(super::Command),
-    /// Asks whether a majority answers the receiver in this time.
+    /// Asks whether a majority answers the receiver in this time, and its disk has room for tasks.
     ReachesMajority {
         /// The time limit.
         within: std::time::Duration,
@@ -90,6 +90,12 @@ pub enum Rpc {
     /// Like [`Rpc::Campaign`], but for the term after the next, so that the receiver wins whatever
     /// its id is.
     TakeOver(Vote<VoterId>),
+}
+
+impl Rpc {
+    /// The time of [`Rpc::ReachesMajority`] if a slow successor will do. The leader then counts
+    /// towards the majority.
+    pub(crate) const AT_ANY_SPEED: std::time::Duration = std::time::Duration::MAX;
 }
 
 /// The status of a voter, as its own node reports it.

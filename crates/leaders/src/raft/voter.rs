@@ -4,6 +4,7 @@
 //! links (ADR 0092). Safety does not depend on them.
 
 mod attachment_window;
+mod confirmations;
 mod elections;
 mod outages;
 pub mod positions;
@@ -17,6 +18,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_base::background::{Background, Failure};
@@ -38,6 +40,7 @@ use crate::protocol::{NodeKey, Types, VoterId};
 use crate::refusal::RefusalCause;
 use crate::timeouts::Progress;
 use attachment_window::AttachmentWindow;
+use confirmations::Confirmations;
 use positions::ToldPositions;
 use proposals::Proposal;
 
@@ -68,6 +71,7 @@ pub struct Voter {
     attachments: Mutex<AttachmentWindow>,
     positions: ToldPositions,
     timers: Mutex<Timers>,
+    confirmations: Confirmations,
     /// Notified when the election timer is reset, so that an idle follower wakes up only for
     /// heartbeats.
     postponed: Notify,
@@ -131,6 +135,8 @@ struct Resignation {
     vote: Vote<VoterId>,
     /// When it leads again, if no other one has taken over.
     until: Instant,
+    /// The voter that is to take over, if one was chosen.
+    winner: Option<VoterId>,
 }
 
 /// Whether the voter `id` has the log up to `entry`, by the metrics of its leader.
@@ -227,6 +233,7 @@ impl Voter {
             attachments: Mutex::default(),
             positions: ToldPositions::default(),
             timers,
+            confirmations: Confirmations::default(),
             postponed: Notify::new(),
             learners: LearnerState::default(),
             comparison,
@@ -303,6 +310,14 @@ impl Voter {
         self.stalled_for().is_some()
     }
 
+    /// Whether the disk of the log has the reserve without which a leader refuses new tasks.
+    pub(crate) fn has_room_for_tasks(&self) -> bool {
+        if self.log.writes.is_nearly_full.load(Relaxed) {
+            return false;
+        }
+        self.log.blocks.as_ref().is_none_or(|blocks| blocks.has_room_for_tasks())
+    }
+
     /// The time since another member has taken a part of a snapshot or of a backlog of entries.
     pub(crate) fn since_catch_up(&self) -> Duration {
         self.catch_up.idle_for()
@@ -337,16 +352,23 @@ impl Voter {
         (leads && !has_resigned).then_some(metrics.vote)
     }
 
-    /// Neither leads nor votes until another voter leads, or for two failovers.
-    pub(crate) fn pause_leading(&self, vote: Vote<VoterId>) {
+    /// Does not lead, and votes only for `winner`, until another voter leads or for two failovers.
+    pub(crate) fn pause_leading(&self, vote: Vote<VoterId>, winner: Option<VoterId>) {
         let until = Instant::now() + 2 * self.context.settings.failover;
         self.hear_leader();
-        self.timers.lock().resigned = Some(Resignation { vote, until });
+        self.timers.lock().resigned = Some(Resignation { vote, until, winner });
     }
 
     fn has_resigned(&self) -> bool {
-        let Some(Resignation { vote, until }) = self.timers.lock().resigned else { return false };
+        let resigned = self.timers.lock().resigned;
+        let Some(Resignation { vote, until, .. }) = resigned else { return false };
         Instant::now() < until && self.raft.metrics().borrow().vote == vote
+    }
+
+    /// Whether the last resignation of this voter was in favour of the candidate with this vote.
+    fn has_chosen(&self, candidate: Vote<VoterId>) -> bool {
+        let winner = self.timers.lock().resigned.and_then(|resigned| resigned.winner);
+        winner.is_some() && winner == candidate.leader_id.voted_for()
     }
 
     /// Whether this voter and those for which `agrees` holds are a majority, also of a joint
@@ -369,8 +391,13 @@ impl Voter {
     }
 
     fn answers_within(&self, id: VoterId, margin: Duration) -> bool {
+        self.silence_of(id) < self.allowed_silence(id) + margin
+    }
+
+    /// After this silence, this leader and the voter `id` count each other as failed.
+    fn allowed_silence(&self, id: VoterId) -> Duration {
         let rtt = self.timers.lock().rtts.get(&id).copied().unwrap_or_default();
-        self.silence_of(id) < self.context.settings.silence_at(rtt) + margin
+        self.context.settings.silence_at(rtt)
     }
 
     pub(crate) fn silence_of_leader(&self) -> Duration {
@@ -386,10 +413,11 @@ impl Voter {
     /// Whether this voter can commit, and has done so in its term, which completes its table.
     pub(crate) fn is_working_leader(&self) -> bool {
         let committed = self.timers.lock().committed;
-        self.has_quorum() && committed.is_some() && self.leads() == committed
+        self.has_quorum() && committed.is_some() && self.leads() == committed && !self.has_slept()
     }
 
     /// Whether this voter leads, and its table has everything that earlier leaders committed.
+    /// Only [`Voter::confirm_leadership`] rules out a successor that it has not noticed.
     pub(crate) fn is_current(&self) -> bool {
         let committed = self.timers.lock().committed;
         // Followers that keep up elect a successor after the usual silence, so a margin for the own

@@ -139,10 +139,7 @@ pub(super) async fn admit_task_request(
         _ => {}
     }
 
-    if request.op.adds_tasks()
-        && let Some(blocks) = &voter.log.blocks
-        && !blocks.has_room_for_tasks()
-    {
+    if request.op.adds_tasks() && !voter.has_room_for_tasks() {
         voter.require_current()?;
         return Err(RefusalCause::DiskFull);
     }

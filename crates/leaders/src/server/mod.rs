@@ -72,7 +72,13 @@ impl Service {
             self.voter.note_position(NodePosition { node: from.node.0, writes });
             subjects = Subjects::of(&query);
         }
-        let mut answer = self.answer(from, query).await?;
+
+        let arrival = self.voter.stamp_arrival();
+        let answer = self.answer(from, query).await;
+        if is_final(answer.as_ref()) {
+            self.voter.confirm_leadership(arrival).await?;
+        }
+        let mut answer = answer?;
 
         // A task that cannot be read looks like one that does not exist.
         let applied = {
@@ -284,4 +290,19 @@ impl Service {
         }
         Ok(outcomes)
     }
+}
+
+/// Whether the caller will rely on an answer or a refusal, instead of asking again.
+fn is_final(answer: Result<&Answer, &RefusalCause>) -> bool {
+    match answer {
+        Ok(Answer::No) => false,
+        Ok(Answer::Outcome(outcome)) => is_final_outcome(outcome),
+        Ok(Answer::Outcomes(outcomes)) => outcomes.iter().flatten().any(is_final_outcome),
+        Ok(_) => true,
+        Err(cause) => cause.outcome().as_ref().is_some_and(is_final_outcome),
+    }
+}
+
+const fn is_final_outcome(outcome: &Outcome) -> bool {
+    !matches!(outcome, Outcome::Busy | Outcome::Elsewhere)
 }

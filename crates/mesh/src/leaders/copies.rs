@@ -161,7 +161,7 @@ impl<'a> CopyReport<'a> {
         let probes = self.client.known(scope);
         match reaches(view, known.leader) {
             _ if known.leader == self.context.me => {
-                self.voters.voter(scope).is_some_and(|it| it.has_quorum())
+                self.voters.voter(scope).is_some_and(|it| it.has_quorum() && !it.has_slept())
             }
             Some(reaches) => reaches && !probes.fails(),
             None => probes

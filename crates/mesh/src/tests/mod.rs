@@ -1,6 +1,7 @@
 //! Tests of the crates `node` and `leaders` that need both a whole [`Mesh`] and its internals.
 
 mod disk_errors;
+mod disk_space;
 mod disk_stalls;
 mod forged_merges;
 mod forged_messages;

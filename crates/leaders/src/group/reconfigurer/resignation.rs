@@ -1,4 +1,5 @@
-//! The transfer of the leadership, by a leader that stops, has no seat left or is far away.
+//! The transfer of the leadership, by a leader that stops, has no seat left, is far away or lacks
+//! disk space.
 
 use tokio::time::timeout;
 
@@ -11,7 +12,7 @@ use crate::raft::voter::{Voter, has_entry};
 /// openraft cannot pass the lead on, and its followers refuse votes for a while after each
 /// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
 /// and the last one gets the votes of those before it. A `winner` with a lower id goes last with a
-/// higher term.
+/// higher term. It also gets the vote of this voter, so it needs one campaigner less.
 pub(super) async fn resign(voter: &Voter, absent: &[NodeKey], winner: Option<VoterId>) {
     let context = &voter.context;
     let Some(vote) = voter.leads() else { return };
@@ -21,15 +22,17 @@ pub(super) async fn resign(voter: &Voter, absent: &[NodeKey], winner: Option<Vot
     let is_successor =
         |(id, _): &(VoterId, NodeKey)| *id != voter.log.owner.id && voter.answers(*id);
     let mut successors: Vec<_> = seats.into_iter().filter(is_successor).collect();
-    successors.sort_by_key(|(_, node)| absent.contains(node));
+    successors.sort_by_key(|(id, node)| (Some(*id) != winner, absent.contains(node)));
+    let has_winner = successors.iter().any(|&(id, _)| Some(id) == winner);
+    let needed = if has_winner { majority - 1 } else { majority };
     // With too few successors, the election follows when the heartbeats end, as after a crash.
-    successors.truncate(if successors.len() < majority { 0 } else { majority });
+    successors.truncate(if successors.len() < needed { 0 } else { majority });
     let greatest = successors.iter().map(|&(id, _)| id).max();
     successors.sort_unstable_by_key(|&(id, _)| (Some(id) == winner, id));
     context.begin_hand_over();
     // After this entry, only the last of the successors can win.
     voter.propose_best_effort(Command::Tick).await;
-    voter.pause_leading(vote);
+    voter.pause_leading(vote, winner);
     let wait = voter.raft.wait(Some(failover / 2));
     let last = || voter.log.state().last_log_id();
     let have_all =

@@ -1,6 +1,7 @@
 //! Detects that the disk of a log has stalled. Such a voter neither leads nor answers heartbeats,
 //! so the others go on without it (ADR 0092).
 
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use knhk_mesh_base::simulation::injected::Gate;
@@ -20,6 +21,8 @@ pub struct Writes {
     state: Mutex<State>,
     /// Writes wait while a test has closed this.
     pub gate: Gate,
+    /// The disk counts as nearly full while a test has set this.
+    pub is_nearly_full: AtomicBool,
 }
 
 #[derive(Default)]

@@ -9,7 +9,9 @@ use openraft::{LogId, Vote};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::confirmations::SentHeartbeat;
 use super::{LAGS_PER_HEARTBEAT, Voter};
+use crate::lease::Deadline;
 use crate::protocol::{Rpc, VoterId, typed};
 use crate::raft::remote::Remote;
 use crate::refusal::RefusalCause;
@@ -70,6 +72,7 @@ impl Voter {
                 let is_member = |id: &VoterId| others.iter().any(|other| other.id == *id);
                 self.timers.lock().answered.retain(|id, _| is_member(id));
                 self.timers.lock().rtts.retain(|id, _| is_member(id));
+                self.confirmations.retain(is_member);
                 let is_alone = others.is_empty();
                 // The followers hear of the latest commits with a delay.
                 let told =
@@ -87,6 +90,7 @@ impl Voter {
                 continue;
             }
             self.timers.lock().answered.clear();
+            self.confirmations.retain(|_| false);
             let campaign_at = self.timers.lock().campaign_at;
             tokio::select! {
                 biased;
@@ -110,7 +114,12 @@ impl Voter {
         told: Option<LogId<VoterId>>,
     ) {
         self.timers.lock().answered.entry(to.id).or_insert_with(Instant::now);
-        let heartbeat = typed::heartbeat(own, self.has_quorum());
+        let sent = SentHeartbeat {
+            stamp: self.confirmations.stamp(own),
+            lease: Deadline::after(self.allowed_silence(to.id), self.context.clock.clone()),
+            has_quorum: self.has_quorum(),
+        };
+        let heartbeat = typed::heartbeat(own, sent.has_quorum);
         let measure = async {
             let rtt = self.context.handle.rtt(to.node).await;
             self.timers.lock().rtts.insert(to.id, rtt);
@@ -124,6 +133,7 @@ impl Voter {
             self.timers.lock().lag = lag;
             // A new entry for a learner that gets no more heartbeats would later look like silence.
             self.timers.lock().answered.entry(to.id).and_modify(|at| *at = Instant::now());
+            self.confirmations.note_heartbeat(to.id, sent);
         }
         if vote != own || applied < told {
             // openraft brings the other voter up to date, or learns of the newer leader.

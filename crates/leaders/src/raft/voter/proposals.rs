@@ -135,7 +135,7 @@ impl Voter {
         let unanswered =
             |it: &Result<_, _>| Err(it.as_ref().err().copied().unwrap_or(CommitError::Overdue));
         let mut results: Vec<_> = enqueued.iter().map(unanswered).collect();
-        let mut overdue = pin!(self.until_commit_is_overdue());
+        let mut overdue = pin!(self.until_majority_is_overdue());
         for (result, enqueued) in results.iter_mut().zip(enqueued) {
             let Ok(outcome) = enqueued else { continue };
             tokio::select! {
@@ -347,6 +347,7 @@ impl Voter {
         let prefix_len = prefix.len();
         commands.splice(..0, prefix);
 
+        let sent = self.confirmations.stamp(vote);
         let written = self.raft.client_write(Batch { after, elapsed, commands: commands.into() });
         let written = tokio::select! {
             biased;
@@ -356,6 +357,7 @@ impl Voter {
         let what = "a batch of claims was not committed";
         let written = written.or_debug(what).ok_or(CommitError::Overdue)?;
         let written = written.or_debug(what).ok_or(CommitError::Rejected)?;
+        self.confirmations.note_commit(sent);
         if self.log.state().table.batches == after + 1 {
             self.comparison.must_skip_fences.store(false, Relaxed);
         }
@@ -425,8 +427,8 @@ impl Voter {
         Ok(())
     }
 
-    /// A slow commit is awaited while this voter can commit. Then its client is told at once.
-    async fn until_commit_is_overdue(&self) {
+    /// A slow majority is awaited while this voter can commit. Then the client is told at once.
+    pub(super) async fn until_majority_is_overdue(&self) {
         let began = Instant::now();
         let settings = self.context.settings;
         loop {

@@ -7,7 +7,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::Voter;
-use crate::protocol::{SeatState, typed};
+use crate::protocol::{Answer, Rpc, SeatState, typed};
+use crate::refusal::RefusalCause;
 use crate::timeouts::own_lag;
 
 /// A follower that is further behind does not offer to lead.
@@ -25,11 +26,29 @@ impl Voter {
         rtts.get((seats.len() / 2).checked_sub(1)?).copied()
     }
 
+    /// Answers a leader that looks for a successor.
+    pub(super) async fn on_reaches_majority(
+        &self,
+        within: Duration,
+    ) -> Result<Answer, RefusalCause> {
+        // However near it is, it would refuse all new tasks.
+        if !self.has_room_for_tasks() {
+            return Err(RefusalCause::SuccessorDiskFull);
+        }
+
+        if !self.reaches_majority(within).await {
+            return Err(RefusalCause::NotNearer);
+        }
+        Ok(Answer::Yes)
+    }
+
     /// Whether a majority answers this follower in that time. It sends requests, because its links
     /// with other followers may be missing, or so idle that their round-trip times are stale.
-    pub(super) async fn reaches_majority(&self, within: Duration) -> bool {
+    async fn reaches_majority(&self, within: Duration) -> bool {
+        let has_to_be_faster = within != Rpc::AT_ANY_SPEED;
+
         // If all nodes are behind, another leader would be no faster.
-        if own_lag(&self.context.handle).await > within.min(MAX_SUCCESSOR_LAG) {
+        if has_to_be_faster && own_lag(&self.context.handle).await > within.min(MAX_SUCCESSOR_LAG) {
             return false;
         }
 
@@ -39,7 +58,7 @@ impl Voter {
 
         let mut answers = JoinSet::new();
         for (id, node) in self.seats() {
-            if id == self.log.owner.id || Some(id) == leader {
+            if id == self.log.owner.id || (has_to_be_faster && Some(id) == leader) {
                 continue;
             }
             let handle = self.context.handle.clone();

@@ -226,11 +226,12 @@ impl Voter {
     pub async fn answer_rpc(&self, rpc: Rpc) -> Result<Answer, RefusalCause> {
         match rpc {
             Rpc::Heartbeat { vote, has_quorum } => self.on_heartbeat(vote, has_quorum),
-            // Do not vote during a leadership transfer: that would elect the first successor, whom
-            // the next one deposes at once.
-            Rpc::PreVote { .. } | Rpc::Vote(_) if self.has_resigned() => {
+            // Any other vote during a leadership transfer would elect the first successor, whom the
+            // next one deposes at once.
+            Rpc::Vote(request) if self.has_resigned() && !self.has_chosen(request.vote) => {
                 Err(RefusalCause::Resigned)
             }
+            Rpc::PreVote { .. } if self.has_resigned() => Err(RefusalCause::Resigned),
             Rpc::PreVote { .. } if self.is_stalled() => Err(RefusalCause::Stalled),
             Rpc::Campaign(of_leader) => {
                 self.campaign_as_successor(of_leader).await?;
@@ -241,10 +242,7 @@ impl Voter {
                 self.raft.trigger().elect().await.map_err(|_| RefusalCause::VoterStopped)?;
                 Ok(Answer::Yes)
             }
-            Rpc::ReachesMajority { within } => match self.reaches_majority(within).await {
-                true => Ok(Answer::Yes),
-                false => Err(RefusalCause::NotNearer),
-            },
+            Rpc::ReachesMajority { within } => self.on_reaches_majority(within).await,
             Rpc::IsBehind => self.on_is_behind().await,
             Rpc::PreVote { last } => {
                 if !self.misses_leader(self.election_timeout().await).await {
