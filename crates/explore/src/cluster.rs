@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     fn builder(&self, node: &Node, invitation: Option<Invitation>) -> MeshBuilder {
-        let Layout { regions, zones, has_one_voter, is_read_only, .. } = self.layout;
+        let Layout { regions, zones, is_read_only, .. } = self.layout;
         let config = Config {
             name: node.to_string(),
             region: format!("r{}", node.number % regions),
@@ -257,7 +257,7 @@ impl Cluster {
         };
         let builder = Mesh::builder()
             .configure(|all| *all = config)
-            .always_on(has_one_voter && node.number == 0)
+            .always_on(self.layout.is_always_on(node.number))
             .identity(identity_of(node))
             .data_dir(&node.folder)
             .bind(address_of(node.number))

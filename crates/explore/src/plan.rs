@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
-use crate::random::{FOR_STEPS, below, chance, one_of, percentile, set_seed};
+use crate::random::{FOR_STEPS, FOR_VOTERS, below, chance, one_of, percentile, set_seed};
 
 /// The mesh of a run.
 #[derive(Clone, Debug)]
@@ -18,6 +18,8 @@ pub struct Layout {
     pub zones: usize,
     /// Whether only the founder is always on, so that it votes alone and others are learners.
     pub has_one_voter: bool,
+    /// Whether the first two nodes are always on, so that they vote with one of the others.
+    pub has_two_always_on: bool,
     /// Whether a minority refuses writes.
     pub is_read_only: bool,
     /// How many times smaller caches, logs and the limit of open requests are.
@@ -40,6 +42,7 @@ impl Layout {
             regions: 1,
             zones: 1,
             has_one_voter: false,
+            has_two_always_on: false,
             is_read_only: false,
             size_divisor: 1,
             retention: None,
@@ -47,6 +50,11 @@ impl Layout {
             protocol: PROTOCOL_VERSION,
             listed_authors: 32,
         }
+    }
+
+    /// Whether the node with this number says that it is always on.
+    pub(crate) const fn is_always_on(&self, node: usize) -> bool {
+        (self.has_one_voter && node == 0) || (self.has_two_always_on && node < 2)
     }
 
     /// Whether a node whose disk went back may replace records that it has forgotten, because it
@@ -197,6 +205,8 @@ pub enum Focus {
     Absence,
     /// All permanent machines are replaced by empty ones
     Replacement,
+    /// Two always-on nodes vote with a third
+    TwoAlwaysOn,
     /// Short retention times
     Expiry,
     /// A change of the protocol version
@@ -273,6 +283,7 @@ impl Focus {
             Focus::Steps => work.contains(&Work::Steps),
             Focus::StepCalls => work.contains(&Work::StepCalls),
             Focus::Swarm => work.contains(&Work::Swarm),
+            Focus::TwoAlwaysOn => layout.has_two_always_on,
             Focus::Expiry => layout.retention.is_some(),
             Focus::Upgrade => layout.protocol < PROTOCOL_VERSION,
         }
@@ -402,6 +413,7 @@ impl Plan {
         }
 
         plan.add_steps();
+        plan.add_always_on();
 
         // The holders of files need slots too, which nothing reserves.
         if plan.work.contains(&Files) {
@@ -468,6 +480,21 @@ impl Plan {
         let keeps_turns = self.kind != Kind::Disasters && self.layout.retention.is_none();
         if keeps_turns && FOR_STEPS.chance(0.5) {
             self.add_work(Work::Steps);
+        }
+    }
+
+    /// Perhaps lets two nodes be always on. An outage then takes one of them, or the third voter.
+    fn add_always_on(&mut self) {
+        let share = match self.kind {
+            _ if self.layout.has_one_voter || self.layout.nodes < 3 => return,
+            Kind::Outage => 0.5,
+            Kind::Faults | Kind::Disasters | Kind::Region | Kind::RollingRestart => 0.2,
+            _ => return,
+        };
+        self.layout.has_two_always_on = FOR_VOTERS.chance(share);
+
+        if self.layout.has_two_always_on && self.kind == Kind::Outage {
+            self.add_work(Work::Tasks);
         }
     }
 

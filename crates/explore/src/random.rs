@@ -13,6 +13,9 @@ static SEED: AtomicU64 = AtomicU64::new(0);
 /// The choices of the work with steps. They leave the plan that a seed draws otherwise as it is.
 pub(crate) static FOR_STEPS: Choices = Choices(Mutex::new(Rng::new(0)));
 
+/// The choice of the always-on members, which has its own stream for the same reason.
+pub(crate) static FOR_VOTERS: Choices = Choices(Mutex::new(Rng::new(0)));
+
 /// A stream of random numbers beside the main one.
 pub(crate) struct Choices(Mutex<Rng>);
 
@@ -40,6 +43,7 @@ pub(crate) fn set_seed(seed: u64) {
     SEED.store(seed, Relaxed);
     *RNG.lock() = Rng::new(seed);
     *FOR_STEPS.0.lock() = Rng::new(!seed);
+    *FOR_VOTERS.0.lock() = Rng::new(!seed.rotate_left(32));
 }
 
 pub(crate) fn chance(share: f64) -> bool {

@@ -1,5 +1,6 @@
 //! What the own node knows about the machine behind a voter.
 
+use knhk_mesh_core::config::Admission;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
@@ -7,7 +8,7 @@ use knhk_mesh_node::members::{labels, members};
 use knhk_mesh_node::node_task::{NodeHandle, NodeView};
 use knhk_mesh_node::protocol::Group;
 
-use crate::protocol::NodeKey;
+use crate::protocol::{GroupId, NodeKey};
 
 /// Whether a node is this one, or has a link with it.
 pub(crate) fn is_linked(view: &NodeView<'_>, key: NodeKey) -> bool {
@@ -47,6 +48,19 @@ pub fn is_gone(node: &Node, key: NodeKey) -> bool {
         || node.is_frozen(&id)
         || node.presence(&id) == Some(Presence::Gone)
         || (listed.is_some_and(|peer| peer.is_member()) && !node.may_lead(&id))
+}
+
+/// Whether a member may take the seats of a working majority of `group`: its founder, an admin, or
+/// an inviter by the operator's key. The nodes of a fleet are such inviters, and so is the founder
+/// of the mesh after a recovery by another node. A mesh without passes has no ranks.
+pub fn may_displace(node: &Node, group: &GroupId, key: NodeKey) -> bool {
+    if group.was_founded_by(key) || !matches!(node.settings().admission, Admission::Passes) {
+        return true;
+    }
+
+    let id = NodeId(key);
+    let Some(pass) = node.verified_pass(&id) else { return false };
+    pass.terms().inviter && (pass.inviter().is_none() || node.is_admin(&id))
 }
 
 /// What to call a node: see `Mesh::names`.

@@ -28,7 +28,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let address: SocketAddr = args.next().ok_or(USAGE)?.parse()?;
 
     let mut builder = match role.as_str() {
-        // Only always-on nodes vote, so the queue does not depend on any worker.
+        // A single always-on node votes alone, so the queue does not depend on any worker.
         "submit" => Mesh::builder().name("ada").always_on(true).found(),
         "work" => Mesh::builder().name("bob"),
         _ => return Err(USAGE.into()),

@@ -246,7 +246,7 @@
 //! The tasks of a worker that stops return to the queue, at the latest when their leases expire.
 //!
 //! The mesh and each region have their own voters. Among the members of each, those with
-//! `--always-on` vote if there are any, and those without a data folder only if no other can. So
+//! `--always-on` are preferred, and those without a data folder vote only if no other can. So
 //! give workers the region of a machine that stays on. Workers that are often killed should get
 //! [ephemeral invitations](Mesh::invite_ephemeral): they never vote, and the mesh forgets them.
 //!

@@ -35,6 +35,8 @@ pub(crate) struct Candidate {
     /// Whether it is known to have a disk. An old member record says neither.
     pub(crate) has_disk: bool,
     pub(crate) is_founder: bool,
+    /// Whether it may take the seats of a working majority, as the founder and admins may.
+    pub(crate) may_displace: bool,
     /// Whether it may keep a copy as a learner.
     pub(crate) may_learn: bool,
     pub(crate) relayed: Relayed,
@@ -54,6 +56,19 @@ impl Candidate {
     pub(crate) fn is_awake(&self) -> bool {
         self.state <= State::Unknown
     }
+}
+
+/// The voters that should not lead: the others are always on, and a majority without them.
+pub(crate) fn standby_voters(all: &[Candidate]) -> Vec<NodeKey> {
+    let voters: Vec<_> = all.iter().filter(|candidate| candidate.seat.is_some()).collect();
+    if !are_most_always_on(&voters) {
+        return Vec::new();
+    }
+    voters.iter().filter(|voter| !voter.is_always_on).map(|voter| voter.node).collect()
+}
+
+fn are_most_always_on(voters: &[&Candidate]) -> bool {
+    2 * voters.iter().filter(|voter| voter.is_always_on).count() > voters.len()
 }
 
 /// The voters that a group of at most `max` should have; `None` if no choice has a working
@@ -76,17 +91,31 @@ fn plan_with(
 ) -> Option<Vec<&Candidate>> {
     let voters: Vec<_> = all.iter().filter(|candidate| candidate.seat.is_some()).collect();
     let lasting: Vec<_> = voters.iter().copied().filter(|c| c.state != State::Gone).collect();
-    let required = Requirements::of(all, &lasting, worst);
+    let required = Requirements::of(all, &voters, &lasting, worst);
     let may_vote = |candidate: &&Candidate| required.are_met_by(candidate);
     let mut pool: Vec<_> = all.iter().filter(may_vote).filter(|c| c.state <= worst).collect();
-    let chosen = choose(&pool, max, wanted);
+    let count = max.min(pool.len()).saturating_sub(1) / 2 * 2 + 1;
+    let chosen = choose(Vec::new(), &pool, count, wanted);
     let first = *chosen.first()?;
-    if chosen.len() > 1 || max == 1 || voters.len() == 1 {
+    if chosen.len() > 1 || max == 1 {
         return Some(chosen);
     }
-    let absent = lasting.iter().copied().filter(may_vote).filter(|voter| voter.state > worst);
+
+    let mut absent: Vec<_> = lasting.iter().copied().filter(may_vote).collect();
+    absent.retain(|voter| voter.state > worst);
+    absent.sort_by_key(|voter| voter.state);
+    if required.always_on
+        && max >= 3
+        && let Some(three) = fill_third_seat(all, &[&pool[..], &absent].concat(), worst, wanted)
+    {
+        return Some(three);
+    }
+
+    if voters.len() == 1 {
+        return Some(chosen);
+    }
     if pool.len() == 2
-        && let Some(absent) = absent.min_by_key(|voter| voter.state)
+        && let Some(&absent) = absent.first()
     {
         // Without a spare, keep the absent third voter: shrinking to one would risk everything on
         // one disk.
@@ -97,54 +126,95 @@ fn plan_with(
     // stay up, or if a voter is gone for good. One without a disk is, as soon as it stops.
     let will_lose_voter = required.disk && voters.iter().any(|voter| voter.is_diskless);
     let loses_voter = lasting.len() < voters.len() || will_lose_voter;
-    (first.is_always_on || first.is_founder || loses_voter).then_some(chosen)
+    (required.always_on || first.is_founder || loses_voter).then_some(chosen)
+}
+
+/// The first two of the `always_on` members, which have the absent voters last, and a member that
+/// is not always on. The two are a majority, so it may sleep, and it votes when one of them is lost.
+fn fill_third_seat<'a>(
+    all: &'a [Candidate],
+    always_on: &[&'a Candidate],
+    worst: State,
+    wanted: Level,
+) -> Option<Vec<&'a Candidate>> {
+    let &[first, second, ..] = always_on else { return None };
+    // A voter with a disk would take the seats of those without one.
+    if first.is_diskless || second.is_diskless {
+        return None;
+    }
+
+    let mut others: Vec<_> = all.iter().filter(|it| !it.is_always_on && !it.is_diskless).collect();
+    if always_on.len() > 2 {
+        // The restart of one of three must not copy the log to a laptop.
+        others.retain(|other| other.seat.is_some() && other.state <= worst);
+    } else if others.iter().any(|other| other.state <= worst) {
+        others.retain(|other| other.state <= worst);
+    } else if second.state <= worst {
+        // Without a spare it keeps its seat, because it can catch up from either of the two.
+        others.retain(|other| other.seat.is_some() && other.state != State::Gone);
+    } else {
+        return None;
+    }
+
+    let chosen = choose(vec![first, second], &others, 3, wanted);
+    (chosen.len() == 3).then_some(chosen)
 }
 
 /// What a member needs in order to vote.
 struct Requirements {
     always_on: bool,
+    /// Any member can call itself always on. That counts for all of them only if such members have
+    /// most seats already, so that it displaces no majority.
+    believes_all: bool,
     disk: bool,
 }
 
 impl Requirements {
-    /// `voters` are those of `all` that can vote again. Other members matter only if their state is
+    /// `lasting` are the `voters` that can vote again. Other members matter only if their state is
     /// `worst` or better: one that is absent and has no seat keeps nobody from voting.
-    fn of(all: &[Candidate], voters: &[&Candidate], worst: State) -> Self {
+    fn of(all: &[Candidate], voters: &[&Candidate], lasting: &[&Candidate], worst: State) -> Self {
         // A voter without a disk never returns, so two restarts would end the group for good.
-        let disk = voters.iter().any(|voter| voter.has_disk);
-        let mut required = Requirements { always_on: false, disk };
+        let disk = lasting.iter().any(|voter| voter.has_disk);
+        let believes_all = are_most_always_on(voters);
+        let mut required = Requirements { always_on: true, believes_all, disk };
         let available = || all.iter().filter(|candidate| candidate.state <= worst);
 
         // An always-on voter that stops does not give its seat to a laptop, which might be asleep
         // when it returns.
-        required.always_on = available().any(|it| it.is_always_on && required.are_met_by(it))
-            || (!voters.is_empty() && voters.iter().all(|voter| voter.is_always_on));
+        let keeps_always_on = believes_all && are_most_always_on(lasting);
+        required.always_on = keeps_always_on || available().any(|it| required.are_met_by(it));
 
         required.disk |= available().any(|it| it.has_disk && required.are_met_by(it));
         required
     }
 
     const fn are_met_by(&self, candidate: &Candidate) -> bool {
-        (candidate.is_always_on || !self.always_on) && !(candidate.is_diskless && self.disk)
+        let is_always_on = candidate.is_always_on && (self.believes_all || candidate.may_displace);
+        (is_always_on || !self.always_on) && !(candidate.is_diskless && self.disk)
     }
 }
 
-/// Chooses an odd number of voters, `max` if possible: first those that need no relay, then those
+/// Adds members of `pool` until `count` are `chosen`: first those that need no relay, then those
 /// of the level `wanted`, and from as many regions and zones as possible. A single one is the
 /// founder if possible. Among equally good ones, those that vote stay.
-fn choose<'a>(pool: &[&'a Candidate], max: usize, wanted: Level) -> Vec<&'a Candidate> {
-    let mut chosen: Vec<&Candidate> = Vec::new();
-    let count = max.min(pool.len()).saturating_sub(1) / 2 * 2 + 1;
-    for _ in 0..count {
+fn choose<'a>(
+    mut chosen: Vec<&'a Candidate>,
+    pool: &[&'a Candidate],
+    count: usize,
+    wanted: Level,
+) -> Vec<&'a Candidate> {
+    for _ in chosen.len()..count {
         let others = pool.iter().filter(|other| chosen.iter().all(|c| c.node != other.node));
         let best = others.copied().min_by_key(|other| {
             let in_region = || chosen.iter().filter(|c| c.region == other.region);
             let in_zone = in_region().filter(|c| c.zone == other.zone);
             let spread = (in_region().count(), in_zone.count());
             let yields_to_founder = count == 1 && !other.is_founder;
+            // Any member can also give itself the level that is wanted.
+            let usurps = count == 1 && other.seat.is_none() && !other.may_displace;
             // A few relayed links may be due to the networks of others, so they only break a tie.
-            let rest = (other.relayed, other.seat.is_none(), other.state);
-            (other.rank(wanted), yields_to_founder, spread, rest)
+            let rest = (other.relayed, other.seat.is_none(), other.state, !other.is_always_on);
+            (usurps, other.rank(wanted), yields_to_founder, spread, rest)
         });
         chosen.extend(best);
     }
@@ -158,7 +228,8 @@ mod tests {
     /// Each candidate is a region and a zone. A star marks a voter, C a coordinator, F the founder
     /// and O an always-on member. U, Q, A, S and G are the states other than `Here`. The result is
     /// empty if nothing can change. P and M mark members that are partly or mostly relayed, and D
-    /// one without a disk. A question mark stands for one that does not say whether it has a disk.
+    /// one without a disk. A question mark stands for one that does not say whether it has a disk,
+    /// and N for one that is no admin.
     fn chosen(candidates: &str, max: usize) -> Vec<u8> {
         use State::{Away, Gone, Here, Quiet, Stopping, Unknown};
         let states = [('U', Unknown), ('Q', Quiet), ('A', Away), ('S', Stopping), ('G', Gone)];
@@ -171,6 +242,7 @@ mod tests {
             is_diskless: text.contains('D'),
             has_disk: !text.contains(['D', '?']),
             is_founder: text.contains('F'),
+            may_displace: !text.contains('N'),
             may_learn: true,
             relayed: match text {
                 _ if text.contains('M') => Relayed::Mostly,
@@ -243,14 +315,68 @@ mod tests {
     }
 
     #[test]
-    fn only_always_on_members_vote_unless_none_is_here_or_has_a_seat() {
+    fn one_or_three_always_on_members_vote_alone_unless_none_is_here_or_has_a_seat() {
         assert_eq!(chosen("a1F* a1* a1* a1O", 3), [3]);
-        assert_eq!(chosen("a1F a1O a1O* a1", 3), [2]);
         assert_eq!(chosen("a1F a1O a1O* a1O", 3), [2, 1, 3]);
         assert_eq!(chosen("a1F a1O* a1O* a1OA*", 3), [1, 2, 3]);
         assert_eq!(chosen("a1F a1O* a1OS* a1OA*", 3), [1]);
         assert_eq!(chosen("a1OS* a1F a1 a1", 3), [0; 0]);
         assert_eq!(chosen("a1OG* a1F a1 a1", 3), [1, 2, 3]);
         assert_eq!(chosen("a1* a1* a1A* a1OA a1", 3), [0, 1, 4]);
+    }
+
+    #[test]
+    fn two_always_on_members_share_the_votes_with_a_third_that_has_a_disk() {
+        assert_eq!(chosen("a1O* a1O a1", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1O a1 a1 a1 a1", 5), [0, 1, 2]);
+        assert_eq!(chosen("a1F* a1* a1* a1O a1O", 3), [3, 4, 0]);
+        assert_eq!(chosen("a1O* a2O* a1* a3", 3), [0, 1, 3]);
+        assert_eq!(chosen("a1O* a1O* a1M* a1", 3), [0, 1, 3]);
+        assert_eq!(chosen("a1O* a1O* a1OG* a1", 3), [0, 1, 3]);
+        assert_eq!(chosen("a1O* a1O* a1* a1O", 3), [0, 1, 3]);
+
+        assert_eq!(chosen("a1O* a1O a1", 1), [0]);
+        assert_eq!(chosen("a1O* a1O a1", 2), [0]);
+        assert_eq!(chosen("a1O* a1O a1A", 3), [0]);
+        assert_eq!(chosen("a1O* a1OA a1", 3), [0]);
+        assert_eq!(chosen("a1O* a1O a1D", 3), [0]);
+        assert_eq!(chosen("a1O* a1OD a1", 3), [0]);
+        assert_eq!(chosen("a1OD* a1OD a1", 3), [0]);
+    }
+
+    #[test]
+    fn the_third_voter_may_sleep_and_no_laptop_replaces_an_always_on_voter() {
+        assert_eq!(chosen("a1O* a1O* a1Q* a1", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1O* a1A*", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1O* a1S*", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1O* a1A* a1", 3), [0, 1, 3]);
+        assert_eq!(chosen("a1O* a1O* a1G* a1", 3), [0, 1, 3]);
+        assert_eq!(chosen("a1O* a1O* a1G*", 3), [0]);
+
+        assert_eq!(chosen("a1O* a1OA* a1* a1", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1OS* a1*", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1OS* a1A* a1", 3), [0, 1, 3]);
+        assert_eq!(chosen("a1O* a1OS* a1Q*", 3), [0]);
+        assert_eq!(chosen("a1OS* a1OA* a1F*", 3), [0; 0]);
+        assert_eq!(chosen("a1O* a1OA* a1* a1O", 3), [0, 3, 2]);
+        assert_eq!(chosen("a1* a1ON* a1OG* a1", 3), [1]);
+    }
+
+    #[test]
+    fn only_the_founder_or_an_admin_displaces_a_working_majority() {
+        assert_eq!(chosen("a1F* a1N* a1N* a1ON", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1F* a1N* a1N* a1ON a1ON a1ON", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1ON* a1F* a1N*", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1ON* a1F* a1NG*", 3), [1]);
+        assert_eq!(chosen("a1ON* a1NS* a1NA*", 3), [0; 0]);
+        assert_eq!(chosen("a1F* a1ON", 3), [0]);
+        assert_eq!(chosen("a1F* a1CN", 3), [0]);
+        assert_eq!(chosen("a1FO* a1OCN", 3), [0]);
+
+        assert_eq!(chosen("a1F* a1C", 3), [1]);
+        assert_eq!(chosen("a1FS* a1ON", 3), [1]);
+        assert_eq!(chosen("a1ON* a1F a1", 3), [0]);
+        assert_eq!(chosen("a1FO* a1ON a1N", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1ON* a1ON* a1FA*", 3), [0, 1, 2]);
     }
 }

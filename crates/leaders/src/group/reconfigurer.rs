@@ -9,10 +9,9 @@
 //! | `placement` | chooses the learners of a single voter |
 //! | `founding` | starts the groups of regions |
 //! | `stopping` | frees the seat of a node that stops |
-//! | `distance`, `disk_space`, `resignation` | gives up the leadership |
+//! | `distance`, `suitability`, `resignation` | gives up the leadership |
 
 mod candidates;
-mod disk_space;
 mod distance;
 mod founding;
 mod invitations;
@@ -22,6 +21,7 @@ mod placement;
 mod resignation;
 mod seats;
 mod stopping;
+mod suitability;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use knhk_mesh_core::identity::Scope;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::choice::{Candidate, State};
+use super::choice::{Candidate, State, standby_voters};
 use super::duties::until_leading;
 use super::regions::{defer_other_regions, forget_moved_regions};
 use crate::dropped::Dropped;
@@ -39,7 +39,6 @@ use crate::protocol::{NodeKey, RequestError, StopOutcome};
 use crate::raft::compaction::purge_for_older_members;
 use crate::raft::voter::Voter;
 use crate::timeouts::CHECK_EVERY;
-use disk_space::DiskSpaceCheck;
 use distance::DistanceCheck;
 use founding::Founding;
 use invitations::{compare_logs, renew_lost_logs};
@@ -48,6 +47,7 @@ use pauses::Pauses;
 use placement::Placement;
 use resignation::resign;
 use seats::{Occasion, choose_voters};
+use suitability::SuitabilityCheck;
 
 /// A voter that was silent for this long is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
@@ -90,8 +90,9 @@ pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<StopRequest
         pauses: Pauses::default(),
         founding: Founding::default(),
         placement: Placement::default(),
-        disk_space: DiskSpaceCheck::default(),
+        suitability: SuitabilityCheck::default(),
         distance: DistanceCheck::default(),
+        standby: Vec::new(),
         knows_founder: None,
     };
 
@@ -120,8 +121,10 @@ struct Reconfigurer {
     pauses: Pauses,
     founding: Founding,
     placement: Placement,
-    disk_space: DiskSpaceCheck,
+    suitability: SuitabilityCheck,
     distance: DistanceCheck,
+    /// The voters that should not lead, as of the last list of candidates.
+    standby: Vec<NodeKey>,
     /// Whether the group's id names a known node as its founder. It is cached, because that scans
     /// all members.
     knows_founder: Option<bool>,
@@ -136,8 +139,8 @@ impl Reconfigurer {
         if let Some(checked) = voter.while_advancing(CHANGE_TIMEOUT, self.check()).await {
             checked.or_debug(NOT_CHANGED);
         }
-        self.disk_space.resign_if_full(&voter).await;
-        self.distance.resign_if_far(&voter).await;
+        self.suitability.resign_if_unsuitable(&voter, &self.standby).await;
+        self.distance.resign_if_far(&voter, &self.standby).await;
 
         voter.context.handle.sleep_coalesced(CHECK_EVERY).await;
         Ok(())
@@ -185,6 +188,7 @@ impl Reconfigurer {
         });
         let (mut candidates, knows_founder) = found.await.ok_or(Stopped)?;
         self.knows_founder = Some(knows_founder);
+        self.standby = standby_voters(&candidates);
 
         // Paused members count for the size.
         let size = self.wanted_size(&candidates);

@@ -64,7 +64,7 @@ pub struct NodeConfig {
     pub partition: Partition,
     /// What this node is.
     pub node: Node,
-    /// Whether this node runs day and night. If any member does, only such members vote.
+    /// Whether this node runs day and night. Such members are preferred as voters.
     pub always_on: bool,
     /// Whether members may store only a tenth of the usual amount. All nodes need the same value.
     pub small_room: bool,

@@ -184,9 +184,11 @@ fn is_needed(view: &NodeView<'_>, known: &Announcement, is_settling: bool) -> bo
         return holders.into_iter().filter(is_running).count() < COPIES;
     }
 
-    // Beside always-on voters, no other member gets a seat.
+    // If most voters are always on, another member gets no seat that one of them still has.
+    let is_reserved = |voter: &NodeKey| node.is_always_on(&NodeId(*voter));
     let may_vote = node.is_always_on(&node.id())
-        || !known.voter_nodes().any(|voter| node.is_always_on(&NodeId(voter)));
+        || 2 * known.voter_nodes().filter(is_reserved).count() <= voters
+        || known.voter_nodes().any(|voter| !is_reserved(&voter) && !is_running(&voter));
     let after_next_loss = known.voter_nodes().filter(is_running).count().saturating_sub(1);
     may_vote && 2 * after_next_loss <= voters
 }

@@ -222,7 +222,8 @@ impl MeshBuilder {
     }
 
     /// Sets whether the node is meant to run all the time, like a server and unlike a laptop
-    /// (default: false). If any member is, only such members vote about claims.
+    /// (default: false). Such members are preferred as voters. Only the founder or an admin takes
+    /// the votes of a working majority in this way.
     pub const fn always_on(mut self, always_on: bool) -> Self {
         self.always_on = always_on;
         self

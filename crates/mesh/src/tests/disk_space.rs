@@ -145,6 +145,33 @@ async fn a_slow_voter_takes_over_and_gives_nothing_back_to_full_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_laptop_leads_only_while_both_always_on_voters_are_full() {
+    let net = Network::in_memory(1);
+    net.set_one_way(|_, _, _| MS);
+    let clock = WallClock::virtual_from(WallMs(1_800_000_000_000));
+    let folders = [0, 1, 2].map(|_| tempfile::TempDir::new().unwrap());
+    let mut nodes: Vec<Mesh> = Vec::new();
+    for (i, folder) in folders.iter().enumerate() {
+        let node = Mesh::builder().transport(TransportKind::QuicOver(net.of_node(i)));
+        let node = node.clock(clock.clone()).data_dir(folder.path()).always_on(i < 2);
+        nodes.push(node.seeds(nodes.first().map(Mesh::local_addr)).join().await.unwrap());
+    }
+    nodes[0].init_leaders(None).await.unwrap();
+    sleep(30 * SECOND).await;
+
+    // Each step has the nodes with a full disk, and the one that has to get and keep the lead.
+    for (full, wanted) in [(0..1, 1), (0..2, 2), (1..2, 0)] {
+        set_full(&nodes, false);
+        set_full(&nodes[full], true);
+        sleep(30 * SECOND).await;
+        for _ in 0..30 {
+            assert_eq!(leader(&nodes), wanted);
+            sleep(SECOND).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_full_leader_of_a_region_hands_over() {
     let (_net, nodes) = start_in("aaab").await;
     let group = nodes[0].leaders().remove(1);

@@ -9,8 +9,9 @@ use knhk_mesh::clock::WallMs;
 use knhk_mesh::identity::{Genesis, Keypair, Signer};
 use knhk_mesh::leaders::{ObstacleKind, WhyKept};
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{Identity, Mesh};
-use knhk_mesh_testkit::{eventually, over, sized};
+use knhk_mesh::{Identity, Mesh, MeshBuilder};
+use knhk_mesh_testkit::{eventually, invited, over, sized};
+use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -297,4 +298,45 @@ async fn ephemeral_members_get_no_seat_even_from_the_last_voter() {
     assert_eq!(jobs[0].leaders()[0].voters, [ada.node_id()]);
     let kept = ada.depart(true).await.unwrap().kept_seats;
     assert_eq!(Vec::from_iter(kept.iter().map(|seat| seat.why)), [WhyKept::NoSuccessor]);
+}
+
+/// An always-on node, or a laptop, with a data folder in `folder`.
+fn machine(net: &Network, folder: &TempDir, number: u64, is_always_on: bool) -> MeshBuilder {
+    over(net, number).data_dir(folder.path().join(number.to_string())).always_on(is_always_on)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_always_on_member_displaces_three_voters_only_as_an_admin() {
+    let net = Network::in_memory(1);
+    let ada = over(&net, 0).found().join().await.unwrap();
+    let _laptops = [invited(over(&net, 1), &ada).await, invited(over(&net, 2), &ada).await];
+    let voters = || ada.leaders().remove(0).voters;
+    eventually(|| async { voters().len() == 3 }).await;
+    let before = voters();
+
+    let guest = invited(over(&net, 3).always_on(true), &ada).await;
+    sleep(seconds(20)).await;
+    assert_eq!(voters(), before);
+    guest.leave().await;
+
+    let invitation = ada.invite_admin(Grant::default()).await.unwrap();
+    let cloud = over(&net, 4).always_on(true).invitation(invitation).join().await.unwrap();
+    eventually(|| async { voters() == [cloud.node_id()] }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_second_always_on_member_needs_no_admin_and_votes_alone_after_the_first_has_left() {
+    let net = Network::in_memory(1);
+    let folder = TempDir::new().unwrap();
+    let first = machine(&net, &folder, 0, true).found().join().await.unwrap();
+    let second = invited(machine(&net, &folder, 1, true), &first).await;
+    let _laptops = [
+        invited(machine(&net, &folder, 2, false), &first).await,
+        invited(machine(&net, &folder, 3, false), &first).await,
+    ];
+    let voters = || second.leaders().pop().map(|group| group.voters).unwrap_or_default();
+    eventually(|| async { voters().len() == 3 && voters().contains(&second.node_id()) }).await;
+
+    first.leave().await;
+    eventually(|| async { voters() == [second.node_id()] }).await;
 }

@@ -7,7 +7,7 @@ use knhk_mesh_node::node_task::NodeView;
 
 use super::REPLACE_AFTER;
 use crate::group::choice::{Candidate, State};
-use crate::members::{has_stopped, is_gone, reaches};
+use crate::members::{has_stopped, is_gone, may_displace, reaches};
 use crate::protocol::NodeKey;
 use crate::raft::voter::Voter;
 
@@ -64,6 +64,7 @@ pub(super) fn candidates(
                 is_diskless,
                 has_disk: !is_diskless && tells_of_disk(node, key),
                 is_founder,
+                may_displace: may_displace(node, group, key),
                 may_learn: !node.is_ephemeral(&NodeId(key)),
                 relayed,
                 seat,

@@ -55,7 +55,8 @@ struct Successors {
 
 impl DistanceCheck {
     /// Measures if that is due, and resigns once another voter has been nearer for long enough.
-    pub(super) async fn resign_if_far(&mut self, voter: &Voter) {
+    /// The `standby` voters do not count, because they would give the leadership back.
+    pub(super) async fn resign_if_far(&mut self, voter: &Voter, standby: &[NodeKey]) {
         let Some(vote) = voter.leads() else { return };
         let lag = own_lag(&voter.context.handle).await;
         let is_starved = lag >= STARVED_LAG;
@@ -75,10 +76,10 @@ impl DistanceCheck {
         }
 
         let needed_entry = before.and_then(|before| before.applied);
-        let mut successors = nearer_successors(voter, needed_entry, lag).await;
+        let mut successors = nearer_successors(voter, standby, needed_entry, lag).await;
         if successors.is_none() && self.far_since.is_some() {
             // One lost packet must not restart the delay.
-            successors = nearer_successors(voter, needed_entry, lag).await;
+            successors = nearer_successors(voter, standby, needed_entry, lag).await;
         }
         let Some(Successors { campaigners, winner }) = successors else {
             self.far_since = None;
@@ -113,6 +114,7 @@ impl DistanceCheck {
 /// A majority of the voters with which [`resign`] elects a much nearer leader, if there is one.
 async fn nearer_successors(
     voter: &Voter,
+    standby: &[NodeKey],
     needed_entry: Option<LogId<VoterId>>,
     lag: Duration,
 ) -> Option<Successors> {
@@ -131,6 +133,10 @@ async fn nearer_successors(
     });
 
     for (position, &(id, node)) in others.iter().enumerate() {
+        if standby.contains(&node) {
+            continue;
+        }
+
         // They are sorted by id. A winner that campaigns last in that order needs no higher term.
         let end = majority.max(position + 1);
         let campaigners = others.get(end - majority..end)?;

@@ -1,5 +1,5 @@
-//! The transfer of the leadership, by a leader that stops, has no seat left, is far away or lacks
-//! disk space.
+//! The transfer of the leadership, by a leader that stops, has no seat left, is far away, lacks
+//! disk space or may sleep.
 
 use tokio::time::timeout;
 

@@ -1,5 +1,6 @@
-//! A leader whose disk is nearly full refuses new tasks, so it transfers the leadership to a voter
-//! that has space (ADR 0136). If there is none, it stays.
+//! An unsuitable leader transfers the leadership to a better voter, if there is one (ADR 0136).
+//! One whose disk is nearly full refuses new tasks, and a standby voter may sleep at any time.
+//! Disk space counts for more, so the leadership does not circle.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use openraft::{LogId, Vote};
 use tokio::time::Instant;
 
 use super::resignation::resign;
-use crate::protocol::{Rpc, VoterId, typed};
+use crate::protocol::{NodeKey, Rpc, VoterId, typed};
 use crate::raft::remote::Remote;
 use crate::raft::voter::{Voter, has_entry};
 
@@ -24,7 +25,7 @@ const RESET_AFTER: Duration = Duration::from_secs(3_600);
 
 /// What a voter has measured while it led.
 #[derive(Default)]
-pub(super) struct DiskSpaceCheck {
+pub(super) struct SuitabilityCheck {
     last: Option<Measurement>,
     /// The time of the last transfer, and the pause after it.
     last_transfer: Option<(Instant, Duration)>,
@@ -36,13 +37,14 @@ struct Measurement {
     vote: Vote<VoterId>,
     /// A voter that lacks this entry at the next measurement lags too much to take over.
     applied: Option<LogId<VoterId>>,
-    /// When a transfer is due; `None` if the disk has space.
+    /// When a transfer is due; `None` if this voter is suitable.
     transfer_at: Option<Instant>,
 }
 
-impl DiskSpaceCheck {
-    /// Measures if that is due, and resigns once the disk has been nearly full for long enough.
-    pub(super) async fn resign_if_full(&mut self, voter: &Voter) {
+impl SuitabilityCheck {
+    /// Measures if that is due. Resigns if this voter is among the `standby` ones, or once its disk
+    /// has been nearly full for long enough.
+    pub(super) async fn resign_if_unsuitable(&mut self, voter: &Voter, standby: &[NodeKey]) {
         let Some(vote) = voter.leads() else { return };
         let before = self.last.filter(|last| last.vote == vote);
         let is_measured = before.is_some_and(|before| before.at.elapsed() < MEASURE_EVERY);
@@ -51,8 +53,10 @@ impl DiskSpaceCheck {
         }
 
         let now = Instant::now();
+        let has_space = voter.has_room_for_tasks();
         let transfer_at = match before {
-            _ if voter.has_room_for_tasks() => None,
+            _ if standby.contains(&voter.context.me) => Some(now),
+            _ if has_space => None,
             Some(before) => before.transfer_at.or(Some(now + DELAY)),
             // Elections ignore disks, so this one may have been full for a long time.
             None => Some(now),
@@ -67,11 +71,20 @@ impl DiskSpaceCheck {
             return;
         }
 
-        let Some(winner) = successor_with_space(voter, before.applied).await else { return };
+        // The voter with the greatest id wins without a higher term.
+        let mut others = Vec::from_iter(voter.seats().into_iter().rev());
+        others.sort_by_key(|(_, node)| standby.contains(node));
+        if has_space {
+            others.retain(|(_, node)| !standby.contains(node));
+        }
+        let Some(winner) = successor_with_space(voter, others, before.applied).await else {
+            return;
+        };
         self.last_transfer = Some((now, self.next_pause()));
 
         let region = &voter.log.owner.group.region;
-        tracing::info!(target: "knhk_mesh", %region, "a voter with more disk space takes over");
+        let successor = if has_space { "that is always on" } else { "with more disk space" };
+        tracing::info!(target: "knhk_mesh", %region, "a voter {successor} takes over");
         resign(voter, &[], Some(winner)).await;
     }
 
@@ -83,16 +96,16 @@ impl DiskSpaceCheck {
     }
 }
 
-/// A voter that has `needed_entry` and disk space, and reaches a majority.
+/// The first of `others` that has `needed_entry` and disk space, and reaches a majority.
 async fn successor_with_space(
     voter: &Voter,
+    others: Vec<(VoterId, NodeKey)>,
     needed_entry: Option<LogId<VoterId>>,
 ) -> Option<VoterId> {
     let metrics = voter.raft.metrics().borrow().clone();
     let limit = 2 * voter.context.settings.failover;
 
-    // The voter with the greatest id wins without a higher term.
-    for (id, node) in voter.seats().into_iter().rev() {
+    for (id, node) in others {
         let is_current = voter.answers(id) && has_entry(&metrics, id, needed_entry);
         if id == voter.log.owner.id || !is_current {
             continue;
