@@ -201,8 +201,8 @@ async fn superseded_on_bad_disk() {
     assert_eq!(counts.await.unwrap().done, 1);
 }
 
-// This pins a limit: an `add` that is sent again after a recovery makes a task in both groups, and
-// the new one cannot know the other's. The merge only lists it, so it takes a person to add it.
+// An `add` that is sent again after a recovery makes a task in both groups, and the new one cannot
+// know the other's. The merge only lists it, so it takes a person to add it.
 simulated!(a_cleared_task_that_both_groups_had_added_is_only_listed, 1, added_twice);
 async fn added_twice() {
     let cluster = start_with_one_voter().await;
@@ -241,8 +241,7 @@ async fn added_twice() {
     assert!(count_waiting().await.unwrap() > 0);
 }
 
-// This pins a limit: a group does not learn what a losing copy has cleared, unless it has the task.
-simulated!(a_cleared_task_that_a_stale_copy_has_is_only_listed, 1, cleared_beside_stale_copy);
+simulated!(a_stale_copy_brings_back_no_task_that_is_cleared, 1, cleared_beside_stale_copy);
 async fn cleared_beside_stale_copy() {
     let [_, stale, recovered] = recover_beside_stale_copy(async |voter| {
         let cleared = voter.call(|mesh| async move {
@@ -254,20 +253,16 @@ async fn cleared_beside_stale_copy() {
     .await;
 
     let counts = || recovered.call(|mesh| async move { mesh.queue("q").counts().await });
-    assert_eq!(counts().await.unwrap().waiting, 0);
-    merge_list(stale).await;
-    assert_eq!(counts().await.unwrap().waiting, 1);
+    assert_eq!(counts().await.unwrap().total(), 0);
+    assert!(!stale.folder.join("unmerged.jsonl").exists());
 }
 
-// This pins the limit of `missed` for a task that a person has merged from a stale copy.
-simulated!(a_checkpoint_that_a_stale_copy_lacks_stays_listed, 1, checkpoint_beside_stale_copy);
+simulated!(a_stale_copy_takes_no_checkpoint_away, 1, checkpoint_beside_stale_copy);
 async fn checkpoint_beside_stale_copy() {
-    let [voter, stale, recovered] = recover_beside_stale_copy(save_checkpoint).await;
+    let [voter, _, recovered] = recover_beside_stale_copy(save_checkpoint).await;
 
-    merge_list(stale).await;
-    assert_eq!(checkpoint_of_next_attempt(recovered).await, None);
-    let list = std::fs::read_to_string(voter.folder.join("unmerged.jsonl")).unwrap();
-    assert!(list.contains(r#""checkpoint":"half done""#), "{list}");
+    assert_eq!(checkpoint_of_next_attempt(recovered).await, Some("half done".into()));
+    assert!(!voter.folder.join("unmerged.jsonl").exists());
 }
 
 /// A learner gets a task, and misses what `change` does with it. A member without a log recovers

@@ -240,32 +240,23 @@ fn a_backup_fails_if_it_lacks_the_list_of_unmerged_work() {
 }
 
 #[test]
-fn all_work_in_a_superseded_log_is_merged_or_listed() {
+fn all_work_in_a_superseded_log_is_merged() {
     for old in all() {
         fs::remove_file(old.folder.path("ray/unmerged.jsonl")).unwrap();
         let sue = old.up("sue", None);
-        let ray = old.up("ray", Some(&sue));
-        await_unmerged_problem(&ray);
-        let line = json!({
-            "kind": "task", "region": "", "queue": "jobs", "id": "unfinished", "state": "waiting",
-            "body": "unfinished",
+        let _ray = old.up("ray", Some(&sue));
+        until("the unfinished task", || {
+            (task(&sue, "jobs", "unfinished", "mesh")["state"] == "waiting").then_some(())
         });
-        let listed = find(&unmerged(&old), "id", "unfinished");
-        for (name, value) in line.as_object().unwrap() {
-            assert_eq!(listed[name], *value, "{name}");
-        }
-        assert!(task(&sue, "jobs", "unfinished", "mesh").is_null());
         for (id, result) in [("shared", "short".into()), ("finished", long(3))] {
             until(id, || {
                 let merged = sue.ask(&["task", "result", "jobs", id]).stdout;
-                let is_listed = find(&unmerged(&old), "id", id)["kind"] == "result";
-                (text(&merged) == result || is_listed).then_some(())
+                (text(&merged) == result).then_some(())
             });
         }
         until("the done claim", || {
             let merged = find(&sue.json(&["claims", "--timeout", "2m"]), "name", "deploy");
-            let is_listed = find(&unmerged(&old), "name", "deploy")["kind"] == "claim";
-            (merged["state"] == "done" || is_listed).then_some(())
+            (merged["state"] == "done").then_some(())
         });
     }
 }

@@ -1,16 +1,19 @@
 //! Sends a diverged copy to the leader, which merges it (ADR 0114). The copy is a superseded log, a
 //! backup, or the lines of `unmerged.jsonl`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use knhk_mesh_table::{Difference, Table};
+use knhk_mesh_table::{Queue, Table};
 
+use super::queue::merge_level;
 use super::unmerged::{Items, Record, failure_items, of_claims, settings_items};
 use crate::client::Client;
 use crate::dropped::Dropped;
-use crate::protocol::merge::{Merge, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::copies::Origin;
+use crate::protocol::merge::{EventId, Merge, MergeItem, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{ClaimError, Holder, Name, Outcome, PAGE, typed};
 
@@ -18,7 +21,9 @@ use crate::protocol::{ClaimError, Holder, Name, Outcome, PAGE, typed};
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(500);
 /// So many items of a copy are in memory at a time.
-const ITEMS_AT_ONCE: usize = 1_024;
+pub(super) const ITEMS_AT_ONCE: usize = 1_024;
+/// The protocol version that has [`MergeItem::Removed`].
+const VERSION_OF_REMOVED: u8 = 8;
 
 /// Has the leader merge `items`, and returns the outcome of each.
 pub async fn merge_items(
@@ -108,8 +113,15 @@ pub(crate) async fn merge_leaving(
             return Ok(left);
         }
         let outcomes = merge_items(client, name, &items, terms).await?;
-        let items = items.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_left());
-        for (mut item, _) in items {
+        left.extend(left_items(name, items, outcomes));
+    }
+}
+
+/// Those of `items` that only the copy has after these `outcomes`.
+pub(super) fn left_items(name: &Name, items: Vec<MergeItem>, outcomes: Vec<MergeOutcome>) -> Items {
+    let mut left = Items::new();
+    for (mut item, outcome) in items.into_iter().zip(outcomes) {
+        if outcome.is_left() {
             // The copy still has the contents, which would fill the memory here.
             for payload in item.task_mut().into_iter().flat_map(Task::payloads_mut) {
                 payload.detach();
@@ -117,6 +129,29 @@ pub(crate) async fn merge_leaving(
             left.push((name.clone(), item));
         }
     }
+    left
+}
+
+/// Whether the group of `region` has seen `event`.
+pub(super) async fn group_knows(
+    client: &Client,
+    region: &str,
+    event: EventId,
+    terms: MergeTerms,
+) -> Result<bool, ClaimError> {
+    let outcomes =
+        merge_items(client, &of_claims(region), &[MergeItem::Head(event)], terms).await?;
+    Ok(outcomes == [MergeOutcome::Known])
+}
+
+/// The task that the group has under this id.
+pub(super) async fn find_in_group(
+    client: &Client,
+    name: &Name,
+    id: &str,
+) -> Result<Option<Task>, ClaimError> {
+    let query = typed::tasks(TaskQuery::TaskInFull { id: id.into() });
+    Ok(client.task_query(name, query).await?.pop())
 }
 
 /// Merges what `copy` has of `region`, and returns what is left; `None` if the copy has not
@@ -126,35 +161,37 @@ pub(crate) async fn merge_table(
     region: &str,
     copy: &Table,
     terms: MergeTerms,
+    origin: Option<Origin>,
 ) -> Result<Option<Items>, ClaimError> {
-    let claims = of_claims(region);
-    let head = merge_items(client, &claims, &[MergeItem::Head(copy.head())], terms).await?;
-    if head == [MergeOutcome::Known] {
+    if group_knows(client, region, copy.head(), terms).await? {
         return Ok(None);
     }
+
+    let claims = of_claims(region);
     let mut items = copy.done_items(region);
     for names in copy.reopened_claims(region).chunks(PAGE) {
         let query = typed::events(TaskQuery::DoneEvents { names: names.into() });
         items.extend(copy.reopened_items(region, client.task_query(&claims, query).await?));
     }
     let mut left = merge_leaving(client, &claims, items, terms).await?;
-    // A pause has to hold before a retried task arrives.
+
+    // From here on, no older copy adds what this one has cleared. What one has added before, the
+    // comparison of the queues finds.
+    if client.context.common_version().await? >= VERSION_OF_REMOVED {
+        merge_items(client, &claims, &copy.removed_items(), terms).await?;
+    }
+
+    // A pause has to hold before a task arrives.
     let settings = settings_items(copy.settings_of(region));
     merge_items(client, &claims, &settings, terms).await?;
-    let mut queues = client.queue_names(region).await?;
-    queues.extend(copy.tasks.names_in(region).cloned());
-    for name in queues {
-        let difference = difference(client, &name, copy).await?;
-        // An id that was cleared there is free for the task that has it now.
-        merge_leaving(client, &name, difference.cleared_items(), terms).await?;
-        let tasks = difference.numbered_task_items().map(|mut item| {
-            if let Some(task) = item.task_mut() {
-                copy.tasks.contents().attach_to(region, task);
-            }
-            item
-        });
-        left.extend(merge_leaving(client, &name, tasks, terms).await?);
+
+    // A parent that came before its subtasks and steps would be ready, and run them again.
+    let mut levels = levels_of(copy, region);
+    levels.extend(client.queue_names(region).await?.into_iter().map(|name| (0, name)));
+    for (depth, name) in levels.iter().rev() {
+        left.extend(merge_level(client, copy, name, *depth, terms, origin).await?);
     }
+
     // A queue has a count of forgotten tasks only once it has tasks.
     left.extend(merge_leaving(client, &claims, settings, terms).await?);
     let failures = failure_items(copy.tasks.forgotten_failures_in(region));
@@ -162,14 +199,27 @@ pub(crate) async fn merge_table(
     Ok(Some(left))
 }
 
-/// Merges the lines of a file, whose unfinished tasks a person wants.
+/// The queues that `copy` has in `region`, once with each depth of their tasks.
+fn levels_of(copy: &Table, region: &str) -> BTreeSet<(u8, Name)> {
+    let mut levels = BTreeSet::new();
+    for name in copy.tasks.names_in(region) {
+        let depths = copy.tasks.queue(name).map(Queue::depths).unwrap_or_default();
+        levels.extend(depths.into_iter().map(|depth| (depth, name.clone())));
+    }
+    levels
+}
+
+/// Merges the lines of a file. A person has chosen them, so they win where the order is unknown.
 pub async fn merge_records(
     client: &Client,
     records: &[Record],
 ) -> Result<Vec<MergeOutcome>, ClaimError> {
-    // A task that came before its steps could be taken at once, and would run them again.
+    // As for a whole copy, the settings come first, and then the deepest tasks.
     let mut ordered: Vec<(usize, &Record)> = records.iter().enumerate().collect();
-    ordered.sort_by_key(|(_, record)| !record.queue.is_for_steps());
+    ordered.sort_by_key(|(_, record)| {
+        let is_setting = matches!(record.item, MergeItem::Settings(_));
+        Reverse((is_setting, record.item.task().map_or(0, |task| task.spec.depth())))
+    });
 
     let mut all = vec![MergeOutcome::Unmerged; records.len()];
     for some in ordered.chunk_by(|a, b| a.1.queue == b.1.queue && a.1.terms == b.1.terms) {
@@ -192,26 +242,6 @@ pub async fn merge_records(
         }
     }
     Ok(all)
-}
-
-/// Compares the queue `name` of `copy` with that of the group.
-async fn difference<'a>(
-    client: &Client,
-    name: &Name,
-    copy: &'a Table,
-) -> Result<Difference<'a>, ClaimError> {
-    let mut difference = copy.difference(name);
-    let mut after = 0;
-    loop {
-        let page = client.task_query(name, typed::events(TaskQuery::TaskEvents { after })).await?;
-        let Some(last) = page.last().filter(|last| last.number > after) else {
-            return Ok(difference);
-        };
-        after = last.number;
-        difference.compare(&page);
-        // A task that cannot be read would look as if it was cleared.
-        readable(copy.tasks.check_store())?;
-    }
 }
 
 async fn check_may_lead(client: &Client) -> Result<(), ClaimError> {

@@ -3,10 +3,8 @@
 //! once the group has two copies.
 //!
 //! ```text
-//!   leaders.redb ─► leaders.superseded ─► sending.rs ─► what is left ─► unmerged.jsonl, a problem
+//!   leaders.redb ─► leaders.superseded ─► sending.rs ─► conflicts ─► unmerged.jsonl, a problem
 //! ```
-//!
-//! Unfinished tasks are left: users may have added them again, and they would then run twice.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -116,7 +116,8 @@ pub(super) async fn admit_task_request(
         }
     }
 
-    if (request.op.is_about_steps() || request.op.is_about_conversations())
+    let is_merge = matches!(request.op, TaskOp::MergeCopy(_)) && request.op.version() >= 8;
+    if (request.op.is_about_steps() || request.op.is_about_conversations() || is_merge)
         && voter.table_version() < request.op.version()
         && voter.context.common_version().await? < request.op.version()
     {

@@ -1,4 +1,4 @@
-//! The samples of protocol version 4 for `vectors.rs`: events, merges and the comparison of logs.
+//! The samples for `vectors.rs` of events, merges and the comparison of logs.
 
 use std::time::Duration;
 
@@ -57,6 +57,8 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     ];
     let terms = MergeTerms { last_fence: 9, adds_unfinished: true, shared_until_ms: 10 };
     let merge = request("q", TaskOp::MergeCopy(Merge { items, terms }.into()));
+    let removed = Merge { items: table.removed_items(), terms };
+    let removed = request("q", TaskOp::MergeCopy(removed.into()));
     let query = |query| {
         encode(&Request::Leader {
             region: "eu".into(),
@@ -95,6 +97,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         ("log_comparison", encode(&Answer::LogComparison(comparison.into()))),
     ];
     let entries = vec![
+        ("merge_removed", encode(&batch(vec![removed]))),
         ("merge_copy", encode(&batch(vec![merge]))),
         ("events", encode(&batch(table.successor_commands(None, 1, 900).collect()))),
     ];

@@ -131,6 +131,7 @@ async fn a_recovery_fetches_the_newest_copy_and_the_old_leader_merges_or_lists_t
     cluster.net.cut([address(0)], false);
     sleep(seconds(5)).await;
     queue.take().in_time().await.unwrap().finish("a \"result\"").await.unwrap();
+    queue.add(NewTask::new("only here").id("night")).await.unwrap();
     queue.add(NewTask::new(vec![0xff]).id("late")).await.unwrap();
     claim(&cluster.nodes[0], "late").await.unwrap().done().await.unwrap();
     cluster.kill(0).await;
@@ -141,6 +142,7 @@ async fn a_recovery_fetches_the_newest_copy_and_the_old_leader_merges_or_lists_t
     let kept = copies(&ada).await.unwrap().recovery.unwrap();
     assert_eq!((kept.source, kept.tasks), (RecoverySource::Copy("n2".into()), 80));
     assert_eq!(kept.unreached, ["n0"]);
+    ada.queue("q").add(NewTask::new("another task").id("late")).await.unwrap();
 
     cluster.restart(0, true).await;
     let cloud = &cluster.nodes[0];
@@ -154,7 +156,7 @@ async fn a_recovery_fetches_the_newest_copy_and_the_old_leader_merges_or_lists_t
     assert!(lines.len() == 1 && lines[0]["body_base64"] == "/w==", "{text}");
     // It gets the vote back, with the tasks of the new group.
     until_copies(&ada, &["n0", "n1", "n2"]).await;
-    eventually(|| async { cloud.queue("q").counts().await.is_ok_and(|all| all.waiting == 79) })
+    eventually(|| async { cloud.queue("q").counts().await.is_ok_and(|all| all.waiting == 81) })
         .await;
     assert_eq!(cloud.queue("q").get("t0").await.unwrap().result, Some("a \"result\"".into()));
     assert!(is_taken(cloud, "late").await);

@@ -36,12 +36,12 @@ async fn a_recovery_on_an_offline_laptop_undoes_nothing_that_the_others_did() {
     work(bob, "online").await;
 
     cluster.net.heal();
-    assert!(has_work(bob, "offline").await && !has_work(ada, "online").await);
+    assert!(has_work(bob, "offline").await && has_work(ada, "online").await);
     let is_done = async || ada.queue("shared").get("waits").await.unwrap().state == TaskState::Done;
     eventually(is_done).await;
-    assert_eq!(ada.queue("cleared").counts().await.unwrap().total(), 0);
+    eventually(async || ada.queue("cleared").counts().await.unwrap().total() == 0).await;
     assert!(claim(ada, "cleared").await.is_ok());
-    eventually(|| async { problem_names(bob).await == ["unmerged"] }).await;
+    eventually(async || !bob.has_superseded_log() && problem_names(bob).await.is_empty()).await;
     let mut changes = Vec::new();
     for node in [&cluster.nodes[0], bob] {
         changes.extend(
@@ -53,16 +53,10 @@ async fn a_recovery_on_an_offline_laptop_undoes_nothing_that_the_others_did() {
         assert!(changes.iter().filter(is_merge).any(|it| it.name == "online"), "{changes:?}");
     }
 
-    let file = cluster.folder.path().join("2/unmerged.jsonl");
-    let first = ada.merge_unmerged(&file, None).await.unwrap();
-    assert_eq!((first.merged, first.known, first.left), (1, 0, 0));
+    assert!(!cluster.folder.path().join("2/unmerged.jsonl").exists());
     let attempt = ada.queue("online").take().in_time().await.unwrap();
     let body = ada.queue("online").read(&attempt.task().body).await.unwrap();
     assert_eq!(body, "online".repeat(6_000).as_bytes());
-    attempt.finish("").await.unwrap();
-    ada.queue("online").clear().await.unwrap();
-    let again = ada.merge_unmerged(&file, None).await.unwrap();
-    assert_eq!((again.merged, again.known), (0, 1), "what was cleared stays so");
 }
 
 /// A founder that has finished work alone, an admin that has recovered without it, and a member.
@@ -133,6 +127,11 @@ async fn a_retired_machine_lists_all_that_it_has_and_an_admin_merges_that() {
     let checkpoint = bob.queue("night").get("waits").await.unwrap().checkpoint.unwrap();
     assert_eq!(bob.queue("night").read(&checkpoint).await.unwrap(), vec![7; 20_000]);
     assert_eq!(ada.queue("shared").counts().await.unwrap().done, 0);
+
+    ada.queue("night").take().in_time().await.unwrap().finish("").await.unwrap();
+    ada.queue("night").clear().await.unwrap();
+    let again = ada.merge_unmerged(&file, None).await.unwrap();
+    assert_eq!((again.merged, again.known), (0, 6), "what was cleared stays so");
 }
 
 #[tokio::test(start_paused = true)]

@@ -94,7 +94,7 @@ async fn a_recovery_without_a_sound_copy_reports_the_lost_task_and_a_returning_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_only_a_damaged_log_has_is_listed_after_a_recovery_without_it() {
+async fn what_only_a_damaged_log_has_is_merged_after_a_recovery_without_it() {
     let mut cluster = Cluster::new("Aa", 2, 1).await;
     until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
     fill(&cluster.nodes[0], TASKS).await;
@@ -108,11 +108,11 @@ async fn what_only_a_damaged_log_has_is_listed_after_a_recovery_without_it() {
     sleep(seconds(10)).await;
     cluster.nodes[1].recover_leaders(None).await.unwrap();
     cluster.restart(0, true).await;
-    await_problem(&cluster.nodes[0], "unmerged").await;
+    eventually(|| async { cluster.nodes[1].queue("late").get("t-1").await.is_ok() }).await;
     let folder = cluster.folder.path().join("0");
-    assert_eq!(fs::read_to_string(folder.join("unmerged.jsonl")).unwrap().lines().count(), 1);
     assert_eq!(cluster.nodes[1].queue("q").counts().await.unwrap().waiting, TASKS);
     eventually(|| async { folder.join("leaders.aside-1/replaced").exists() }).await;
+    assert!(!folder.join("unmerged.jsonl").exists());
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,9 +202,8 @@ async fn a_merge_carries_limits_checkpoints_and_the_order_of_a_list() {
     ada.recover_leaders(None).await.unwrap();
     ada.queue("list").add(NewTask::new("").id("other")).await.unwrap();
     cluster.net.heal();
-    await_problem(cloud, "unmerged").await;
-    let merged = ada.merge_unmerged(&cluster.folder.path().join("0"), None).await.unwrap();
-    assert_eq!((merged.merged, merged.left), (3, 0));
+    eventually(|| async { ada.queue("list").get("t-4").await.is_ok() }).await;
+    eventually(|| async { !cloud.has_superseded_log() }).await;
 
     let list = ada.queue("list").list(None, 0, 9).await.unwrap();
     assert_eq!(Vec::from_iter(list.iter().map(|it| &it.id)), ["other", "t-1", "t-2", "t-3", "t-4"]);

@@ -115,10 +115,10 @@ async fn a_voter_goes_on_without_its_learner_and_merges_that_copy_when_it_return
 
     cluster.restart(1, true).await;
     let ada = cluster.nodes[1].clone();
-    assert!(!has_work(&ada, "lost").await && !has_work(&ada, "too").await);
+    assert!(has_work(&ada, "lost").await && has_work(&ada, "too").await);
     assert!(has_work(&ada, "old").await && has_work(&ada, "meanwhile").await);
     assert!(claim(&cloud, "new").await.unwrap().fence() > fence);
-    eventually(|| async { problem_names(&ada).await == ["unmerged"] }).await;
+    eventually(async || !ada.has_superseded_log() && problem_names(&ada).await.is_empty()).await;
     until_copies(&cloud, &["n0", "n1"]).await;
     assert_eq!(copies(&cloud).await.unwrap().warning, None);
     cluster.kill(0).await;
@@ -205,7 +205,7 @@ async fn former_learners_are_merged_although_others_have_taken_their_places() {
     for i in [1, 2] {
         cluster.restart(i, true).await;
     }
-    assert!(!has_work(&cloud, "lost").await);
+    assert!(has_work(&cloud, "lost").await);
     eventually(|| async { copies(&cloud).await.unwrap().warning.is_none() }).await;
 }
 

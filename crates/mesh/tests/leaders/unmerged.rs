@@ -107,7 +107,9 @@ async fn a_member_without_a_data_folder_reports_how_many_tasks_were_not_merged()
     cluster.net.cut([address(1)], false);
     sleep(seconds(5)).await;
     ada.recover_leaders(None).await.unwrap();
-    bob.queue("q").add_all(vec![NewTask::new("x"); 3]).await.unwrap();
+    let tasks = |body: &'static str| ["a", "b", "c"].map(|id| NewTask::new(body).id(id)).into();
+    ada.queue("q").add_all(tasks("of ada")).await.unwrap();
+    bob.queue("q").add_all(tasks("of bob")).await.unwrap();
 
     cluster.net.heal();
     let problem = unmerged_problem(bob).await;
@@ -115,5 +117,5 @@ async fn a_member_without_a_data_folder_reports_how_many_tasks_were_not_merged()
         panic!("{problem:?}");
     };
     assert!(problem.to_string().ends_with("a restart ends this notice"), "{problem}");
-    assert_eq!(ada.queue("q").counts().await.unwrap().total(), 0);
+    assert_eq!(ada.queue("q").get("a").await.unwrap().body, "of ada".into());
 }

@@ -83,7 +83,8 @@ pub struct Merge {
 pub struct MergeTerms {
     /// The last fence that the copy has issued.
     pub last_fence: u64,
-    /// Whether a person has asked for the merge, so that unfinished tasks are added too.
+    /// Whether unfinished tasks are added too, and the copy wins where the order of two changes is
+    /// unknown. So a merge that nobody has asked for sets it only for tasks that the group lacks.
     pub adds_unfinished: bool,
     /// When the newest task was added that the group began with, if the copy had it too; else 0.
     /// It stands in for events that have no id.
@@ -148,6 +149,9 @@ pub enum MergeItem {
     Settings(Box<Settings>),
     /// The forgotten failures of a queue or a batch. Since version 6.
     ForgottenFailures(Box<ForgottenFailures>),
+    /// The events of the tasks and claims that it no longer has. The group remembers them, so that
+    /// an older copy does not bring those back. Since version 8.
+    Removed(Vec<EventRange>),
 }
 
 impl MergeItem {
@@ -181,6 +185,11 @@ impl MergeItem {
         matches!(self, Self::ForgottenFailures(_))
     }
 
+    /// Whether it exists only from version 8 on.
+    pub(crate) const fn needs_version_8(&self) -> bool {
+        matches!(self, Self::Removed(_))
+    }
+
     /// An upper bound of its encoded length in bytes.
     pub fn weight(&self) -> usize {
         32 + match self {
@@ -189,6 +198,7 @@ impl MergeItem {
             | MergeItem::Progress(task) => task.weight(),
             MergeItem::Settings(_) => 384,
             MergeItem::ForgottenFailures(_) => 1_280,
+            MergeItem::Removed(ranges) => 20 * ranges.len(),
             MergeItem::Done { lease, .. } => {
                 80 + lease.name.region.len() + lease.name.text.len() + lease.holder.agent.len()
             }
@@ -207,7 +217,7 @@ pub enum MergeOutcome {
     Known,
     /// The table has taken it over.
     Merged,
-    /// It is unfinished, or the table has something else in its place. A person decides.
+    /// The table has something else in its place, or may not add it. A person decides.
     Unmerged,
     /// It is forged, or comes from a node that is excluded or lacks the right.
     Rejected,

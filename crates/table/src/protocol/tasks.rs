@@ -269,6 +269,7 @@ impl TaskOp {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             TaskOp::ClearEnded { .. } => 8,
+            TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_8) => 8,
             _ if self.is_about_steps() || self.is_about_conversations() => 8,
             _ if self.has_attachments() || self.has_keys() => 7,
             Act { action: TaskAction::AwaitOtherSubtasks(..), .. } => 7,

@@ -18,6 +18,8 @@ use crate::tasks::merge::{Step, derived_id};
 
 /// A merge raises the fence up to this number within its epoch, which leaves 2^44 further ones.
 const MAX_MERGED_FENCE: u64 = 0xf0 << 40;
+/// The most ranges in one [`MergeItem::Removed`].
+const RANGES_PER_ITEM: usize = 1_024;
 
 /// The event that marked a claim as done. Before version 4 it has no id, so one is derived.
 fn done_event(lease: &Lease, events: Events) -> EventId {
@@ -69,6 +71,10 @@ impl Table {
                 } else {
                     Some(Known)
                 }
+            }
+            MergeItem::Removed(ranges) => {
+                let events = self.tasks.events();
+                if ranges.iter().all(|range| events.covers(*range)) { Some(Known) } else { None }
             }
             MergeItem::Task { task, events, seen }
             | MergeItem::NumberedTask { task, events, seen } => {
@@ -145,6 +151,7 @@ impl Table {
                 Err(outcome) => return outcome,
             },
             MergeItem::ForgottenFailures(theirs) => self.tasks.import_failures(*theirs),
+            MergeItem::Removed(ranges) => self.tasks.events_mut().insert_changes(ranges),
             MergeItem::Cleared { id, last, was_done } => {
                 let Some(number) = self.tasks.number_if_unchanged(name, &id, last) else {
                     return Known;
@@ -202,6 +209,21 @@ impl Table {
     /// Begins to compare the queue `name` with that of the group.
     pub fn difference(&self, name: &Name) -> Difference<'_> {
         Difference::new(&self.tasks, name, self.clock)
+    }
+
+    /// The events of all that this copy has cleared, forgotten or reopened, as items of a merge.
+    pub fn removed_items(&self) -> Vec<MergeItem> {
+        // A salvage does not know all events of the tasks that it could not read.
+        if self.tasks.lost() > 0 {
+            return Vec::new();
+        }
+
+        let mut present = self.tasks.events_of_tasks();
+        present.extend(self.claim_events.done.values());
+        present.extend(self.claim_events.reopened.values().map(|reopening| reopening.event));
+
+        let removed = self.tasks.events().changes_without(present);
+        removed.chunks(RANGES_PER_ITEM).map(|ranges| MergeItem::Removed(ranges.into())).collect()
     }
 
     /// The done claims of `region`, as items of a merge.

@@ -11,6 +11,21 @@ use crate::protocol::Name;
 use crate::protocol::merge::{EventId, EventRow, Events, MergeItem};
 use crate::sorted::SortedMap;
 
+impl Queue {
+    /// Each number of ancestors that one of its tasks has. It reads only the subtasks.
+    pub fn depths(&self) -> BTreeSet<u8> {
+        let mut depths = BTreeSet::new();
+        for (number, _) in self.tasks.slots.iter() {
+            if self.relatives.family_of(*number).is_none() {
+                depths.insert(0);
+            } else if let Some(task) = self.tasks.get(*number) {
+                depths.insert(task.spec.depth());
+            }
+        }
+        depths
+    }
+}
+
 /// Compares one queue of a copy with the tasks that the group lists.
 pub struct Difference<'a> {
     copy: &'a Tasks,

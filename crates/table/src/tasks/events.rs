@@ -2,6 +2,7 @@
 //! from there, so copies that diverge use different ids, and a few ranges hold all of them.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,8 @@ const MAX_RANGES: usize = 1 << 16;
 const CHUNK: usize = 1_024;
 /// The most tasks in one answer with their events.
 const ROWS: usize = 256;
+/// The ids of the changes of tasks and claims. Derived ids are lower, and those of batches higher.
+const CHANGES: RangeInclusive<EventId> = 1 << 62..=(1 << 63) - 1;
 
 /// The state of the ids, besides the known ranges.
 #[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
@@ -79,24 +82,64 @@ impl EventSet {
         self.ranges.range(..=id).next_back().is_some_and(|(_, last)| id <= *last)
     }
 
+    pub(crate) fn covers(&self, EventRange { first, last }: EventRange) -> bool {
+        self.ranges.range(..=first).next_back().is_some_and(|(_, end)| last <= *end)
+    }
+
     pub(crate) fn insert(&mut self, id: EventId) {
-        if id == 0 || self.contains(id) {
+        if id != 0 {
+            self.insert_range(EventRange { first: id, last: id });
+        }
+    }
+
+    /// Adds those of `ranges` that are changes of tasks or claims. The ids of batches tell whether
+    /// one log contains another, so no merge may add them.
+    pub(crate) fn insert_changes(&mut self, ranges: Vec<EventRange>) {
+        for range @ EventRange { first, last } in ranges {
+            if first <= last && CHANGES.contains(&first) && CHANGES.contains(&last) {
+                self.insert_range(range);
+            }
+        }
+    }
+
+    /// The known changes of tasks and claims, except for `excluded`.
+    pub(crate) fn changes_without(&self, mut excluded: Vec<EventId>) -> Vec<EventRange> {
+        excluded.sort_unstable();
+        let mut excluded = excluded.into_iter().peekable();
+
+        let mut ranges = Vec::new();
+        for (&start, &last) in self.ranges.range(CHANGES) {
+            let mut first = start;
+            while let Some(id) = excluded.next_if(|id| *id <= last) {
+                if first < id {
+                    ranges.push(EventRange { first, last: id - 1 });
+                }
+                first = first.max(id.saturating_add(1));
+            }
+            if first <= last {
+                ranges.push(EventRange { first, last });
+            }
+        }
+        ranges
+    }
+
+    fn insert_range(&mut self, range: EventRange) {
+        if self.covers(range) {
             return;
         }
 
-        // The id joins the ranges that begin right after it and end right before it.
-        let mut last = id;
-        if let Some(next) = id.checked_add(1)
-            && let Some(end) = self.ranges.remove(&next)
-        {
-            last = end;
+        // It joins the ranges that begin in it or right after it, and one that reaches its start.
+        let EventRange { first, mut last } = range;
+        while let Some((&start, &end)) = self.ranges.range(first..=last.saturating_add(1)).next() {
+            self.ranges.remove(&start);
+            last = last.max(end);
         }
-        if let Some((_, end)) = self.ranges.range_mut(..id).next_back()
-            && *end == id - 1
+        if let Some((_, end)) = self.ranges.range_mut(..first).next_back()
+            && *end >= first - 1
         {
             *end = last;
         } else {
-            self.ranges.insert(id, last);
+            self.ranges.insert(first, last);
         }
 
         if self.ranges.len() > MAX_RANGES {
@@ -178,6 +221,18 @@ impl Tasks {
         self.totals.events.cursor.begin(random);
     }
 
+    /// The events that the tasks of all queues have now.
+    pub(crate) fn events_of_tasks(&self) -> Vec<EventId> {
+        let mut events = Vec::new();
+        for queue in self.queues.values() {
+            for (_, slot) in queue.tasks.slots.iter() {
+                let Events { created, reset, last } = slot.events;
+                events.extend([created, reset, last]);
+            }
+        }
+        events
+    }
+
     /// The known ranges.
     pub(crate) fn range_chunks(&self) -> Vec<EventChunk> {
         let ranges = self.events().ranges.iter();
@@ -242,5 +297,24 @@ mod tests {
         (0..2 * MAX_RANGES as u64).for_each(|n| set.insert(100 + 2 * n));
         assert!(set.ranges.len() <= MAX_RANGES);
         assert!(set.contains(4) && set.contains(7) && !set.contains(8) && !set.contains(0));
+    }
+
+    #[test]
+    fn a_set_passes_on_its_changes_without_some_and_another_one_joins_them_with_its_own() {
+        let id = |number: u64| CHANGES.start() + number;
+        let range = |first, last| EventRange { first: id(first), last: id(last) };
+        let mut set = EventSet::default();
+        set.insert_changes(vec![range(1, 9), range(20, 21)]);
+        set.insert(7);
+        set.insert(1 << 63);
+
+        let passed = set.changes_without(vec![id(9), 0, id(4), id(4), id(1), id(15)]);
+        assert_eq!(passed, [range(2, 3), range(5, 8), range(20, 21)]);
+
+        let mut other = EventSet::default();
+        other.insert_changes(vec![range(0, 2), range(4, 4), range(6, 6), range(8, 12)]);
+        other.insert_changes(passed);
+        other.insert_changes(vec![range(31, 30), range(30, 1 << 62), range(20, 20)]);
+        assert_eq!(other.ranges, BTreeMap::from([(id(0), id(12)), (id(20), id(21))]));
     }
 }

@@ -28,6 +28,13 @@ pub(super) fn batch_name(id: &str) -> Option<&str> {
     Some(name)
 }
 
+impl Task {
+    /// The name of the batch to which it belongs.
+    pub fn batch(&self) -> Option<&str> {
+        batch_name(&self.spec.id)
+    }
+}
+
 pub(super) fn hash_of(name: &str) -> NameHash {
     let hash = blake3::hash(name.as_bytes());
     std::array::from_fn(|word| {

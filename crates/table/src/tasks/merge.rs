@@ -5,7 +5,7 @@
 //!   finished      has never had it                  finished
 //!   finished      has it unfinished                 finished, unless it was retried here since
 //!   done          has another result                the result of this queue; the other is left
-//!   unfinished    has never had it                  left, unless a person asks for the merge
+//!   unfinished    has never had it                  waiting, if the terms allow that
 //!   any           has cleared it                    cleared
 //!   retried it    has it as failed or cancelled     waiting, unless it has ended here since
 //!   cleared it    has not finished it since         cleared
@@ -144,6 +144,12 @@ fn has_later_history(own: &Task, theirs: &Task) -> bool {
 }
 
 impl Tasks {
+    /// The event by which `task` of this table was added. Who knows it has had the task.
+    pub fn creation_event(&self, name: &Name, task: &Task) -> EventId {
+        let events = self.queue(name).map(|queue| queue.tasks.events(task.number));
+        creation_of(name, task, events.unwrap_or_default())
+    }
+
     /// Decides what to do with the task `theirs`, which has `events` in the other copy. `seen` is
     /// the latest event that the copy knows of this table's task with the same id, or 0.
     pub(crate) fn step_for(
@@ -202,8 +208,7 @@ impl Tasks {
             return Step::Nothing(Known);
         }
 
-        // An unfinished task may have been added again under a new id, and would then run twice.
-        // So a person has to ask for it.
+        // Only the sender knows whether the dependencies and the parent of a task get here.
         let is_finished = theirs.state().is_finished() && !self.is_step_without_task(name, theirs);
         let has_room = self.totals.has_room(size_of_task(theirs));
         let may_add = is_finished || (terms.adds_unfinished && has_room);
@@ -225,8 +230,8 @@ impl Tasks {
         Step::Nothing(if is_repeated { Known } else { Unmerged })
     }
 
-    /// Whether `theirs` is a step or a signal of a task that this table lacks. It has to wait for a
-    /// person as its task does, because alone it would be forgotten at the end of its retention.
+    /// Whether `theirs` is a step or a signal of a task that this table lacks. It counts as
+    /// unfinished, because without its task it would be forgotten at the end of its retention.
     fn is_step_without_task(&self, name: &Name, theirs: &Task) -> bool {
         if !name.is_for_steps() || !self.has_version_8() {
             return false;

@@ -87,9 +87,8 @@ fn kept(recovery: &Recovery) -> String {
         return first;
     }
     format!(
-        "{first}not reached: {}. When they return, the work that they have finished is merged, \
-         and each writes its unfinished tasks to unmerged.jsonl, for `leaders merge`. One that \
-         was retired writes all its work there\n",
+        "{first}not reached: {}. When they return, their tasks and results are merged. One that \
+         was retired writes them to unmerged.jsonl, for `leaders merge`\n",
         unreached.join(", ")
     )
 }

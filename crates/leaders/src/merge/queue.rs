@@ -1,0 +1,187 @@
+//! Merges one queue of a diverged copy, in the order of its tasks (ADR 0114).
+//!
+//! The group decides about each task alone. So the sender holds back an unfinished task whose
+//! dependency has not got there, because it would run at once. `ancestors.rs` does the same for
+//! parents. A task that is held back is sent without [`MergeTerms::adds_unfinished`], and is left
+//! unless the group knows it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use knhk_mesh_table::{Difference, Table};
+
+use super::ancestors::Ancestors;
+use super::sending::{
+    ITEMS_AT_ONCE, find_in_group, left_items, merge_items, merge_leaving, readable,
+};
+use super::unmerged::Items;
+use crate::client::Client;
+use crate::protocol::attempts::Fingerprint;
+use crate::protocol::copies::Origin;
+use crate::protocol::merge::{MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::tasks::{Task, TaskQuery, TaskState};
+use crate::protocol::{ClaimError, Name, typed};
+
+/// Merges the tasks of the queue `name` that have `depth` ancestors, and returns those that are
+/// left. `origin` is that of the group, if it has replaced the copy's.
+pub(super) async fn merge_level(
+    client: &Client,
+    copy: &Table,
+    name: &Name,
+    depth: u8,
+    terms: MergeTerms,
+    origin: Option<Origin>,
+) -> Result<Items, ClaimError> {
+    // An id that the copy has cleared is free for the task that has it now.
+    let mut difference = compare(client, name, copy).await?;
+    let cleared = Vec::from_iter(difference.cleared_items());
+    if !cleared.is_empty() {
+        merge_leaving(client, name, cleared, terms).await?;
+        difference = compare(client, name, copy).await?;
+    }
+
+    let mut ancestors = Ancestors::new(client, copy, terms, origin);
+    let mut sender = Sender::new(client, name, terms);
+    let mut keeps_numbers = true;
+    for mut item in difference.numbered_task_items() {
+        let is_new = matches!(item, MergeItem::NumberedTask { .. });
+        let Some(task) = item.task_mut() else { continue };
+        if task.spec.depth() != depth {
+            continue;
+        }
+
+        // A task that waits for a batch goes to the end of the queue, so all later ones have to.
+        if is_new && !task.details.after_batches.is_empty() {
+            keeps_numbers = false;
+        }
+        if is_new && !keeps_numbers {
+            task.number = 0;
+        }
+
+        let may_add = if !is_new {
+            false
+        } else if task.state().is_finished() && !name.is_for_steps() {
+            true
+        } else {
+            ancestors.allow(name, task).await? && sender.has_dependencies(task).await?
+        };
+
+        copy.tasks.contents().attach_to(&name.region, task);
+        sender.push(item, may_add).await?;
+    }
+
+    sender.flush().await?;
+    Ok(sender.left)
+}
+
+/// Compares the queue `name` of `copy` with that of the group.
+async fn compare<'a>(
+    client: &Client,
+    name: &Name,
+    copy: &'a Table,
+) -> Result<Difference<'a>, ClaimError> {
+    let mut difference = copy.difference(name);
+    let mut after = 0;
+    loop {
+        let page = client.task_query(name, typed::events(TaskQuery::TaskEvents { after })).await?;
+        let Some(last) = page.last().filter(|last| last.number > after) else {
+            return Ok(difference);
+        };
+        after = last.number;
+        difference.compare(&page);
+        // A task that cannot be read would look as if it was cleared.
+        readable(copy.tasks.check_store())?;
+    }
+}
+
+/// The names by which other tasks can depend on `task`.
+fn names_of(task: &Task) -> impl Iterator<Item = String> {
+    task.batch().into_iter().chain([task.spec.id.as_str()]).map(String::from)
+}
+
+/// Sends the tasks of one queue, many at a time, and knows which of them have arrived.
+struct Sender<'a> {
+    client: &'a Client,
+    name: &'a Name,
+    /// Those of the pending items.
+    terms: MergeTerms,
+    pending: Vec<MergeItem>,
+    /// The ids and batches of the pending items.
+    pending_names: BTreeSet<String>,
+    /// By id and by batch: the ids and bodies of the tasks that the group has not taken over.
+    uncertain: BTreeMap<String, Vec<(String, Fingerprint)>>,
+    /// The ids and batches of which the group lacks a task.
+    missing: BTreeSet<String>,
+    left: Items,
+}
+
+impl<'a> Sender<'a> {
+    const fn new(client: &'a Client, name: &'a Name, terms: MergeTerms) -> Self {
+        Sender {
+            client,
+            name,
+            terms,
+            pending: Vec::new(),
+            pending_names: BTreeSet::new(),
+            uncertain: BTreeMap::new(),
+            missing: BTreeSet::new(),
+            left: Items::new(),
+        }
+    }
+
+    async fn push(&mut self, item: MergeItem, may_add: bool) -> Result<(), ClaimError> {
+        if may_add != self.terms.adds_unfinished || self.pending.len() == ITEMS_AT_ONCE {
+            self.flush().await?;
+        }
+
+        self.terms.adds_unfinished = may_add;
+        self.pending_names.extend(item.task().into_iter().flat_map(names_of));
+        self.pending.push(item);
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<(), ClaimError> {
+        let items = std::mem::take(&mut self.pending);
+        self.pending_names.clear();
+        let outcomes = merge_items(self.client, self.name, &items, self.terms).await?;
+
+        for (item, outcome) in items.iter().zip(&outcomes) {
+            let Some(task) = item.task() else { continue };
+            // The group may have cleared a task that it knows. That is harmless if it was done.
+            let is_certain = *outcome == MergeOutcome::Merged
+                || (*outcome == MergeOutcome::Known && task.state() == TaskState::Done);
+            if is_certain {
+                continue;
+            }
+
+            for name in names_of(task) {
+                let of_name = self.uncertain.entry(name).or_default();
+                of_name.push((task.spec.id.clone(), task.spec.body.fingerprint()));
+            }
+        }
+
+        self.left.extend(left_items(self.name, items, outcomes));
+        Ok(())
+    }
+
+    /// Whether the group has all tasks for which `task` waits in the copy.
+    async fn has_dependencies(&mut self, task: &Task) -> Result<bool, ClaimError> {
+        for name in task.spec.after.iter().chain(&task.details.after_batches) {
+            if self.pending_names.contains(name) {
+                self.flush().await?;
+            }
+
+            for (id, body) in self.uncertain.remove(name).unwrap_or_default() {
+                let found = find_in_group(self.client, self.name, &id).await?;
+                if found.is_none_or(|theirs| theirs.spec.body.fingerprint() != body) {
+                    self.missing.insert(name.clone());
+                    break;
+                }
+            }
+
+            if self.missing.contains(name) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
