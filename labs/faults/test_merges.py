@@ -40,7 +40,7 @@ def merged():
         *claim("lock", 26, "ada", EPOCH + 3, done=False),
         call("renew", 27, "lost", node="bob", name="lock", token=170, ttl=20),
         *(call("backlog_add", 1, name=f"q/{name}") for name in ("before", "both", "long", "waits")),
-        *(call("backlog_add", 14, node="bob", name=f"q/{name}") for name in ("loser", "listed")),
+        *(call("backlog_add", 14, node="bob", name=f"q/{name}") for name in ("loser", "late")),
         call("backlog_add", 15, "no_answer", name="q/unknown"),
         *attempt("q/before", 5, "cloud", 1, 1),
         *attempt("q/both", 13, "ada", EPOCH + 1, 2),
@@ -51,14 +51,14 @@ def merged():
     ]
     results = {"q/before": 1, "q/both": 2, "q/long": 3, "q/loser": 10}
     tasks = {name: FinalTask("done", result_of(token)) for name, token in results.items()}
-    lines = [line("listed"), line("both", result=result_of(4)), line("long", result_file="name")]
+    lines = [line("both", result=result_of(4)), line("long", result_file="name")]
     done = {"before": 1, "both": EPOCH + 1, "loser": 4, "meeting": 5}
     return History(
         calls=calls,
         divergences=[Divergence(["ada"], 10, 12, 20, 25)],
         unmerged=[Unmerged("cloud", 25, [*lines, {"kind": "claim", "name": "x"}], True)],
         finals=[FinalState("ada", {}, done)],
-        backlog=tasks | {"q/waits": FinalTask("waiting", None)},
+        backlog=tasks | {f"q/{name}": FinalTask("waiting", None) for name in ("waits", "late")},
     )
 
 
@@ -99,10 +99,10 @@ BREACHES = [
     ("done_task_stays", list_instead("loser")),
     ("result_is_whole", end_with("q/loser", "done", result_of(10)[:4096])),
     ("result_is_whole", lambda h: setattr(find(h, "backlog_finish", 17.5), "code", "lost")),
-    ("task_stays", lambda h: h.unmerged[0].lines.pop(0)),
+    ("task_stays", list_instead("late")),
     ("task_stays", list_instead("waits")),
-    ("other_result_is_listed", lambda h: h.unmerged[0].lines[1].update(result=result_of(2))),
-    ("other_result_is_listed", lambda h: h.unmerged[0].lines.pop(2)),
+    ("other_result_is_listed", lambda h: h.unmerged[0].lines[0].update(result=result_of(2))),
+    ("other_result_is_listed", lambda h: h.unmerged[0].lines.pop(1)),
     ("unmerged_shows", lambda h: setattr(h.unmerged[0], "is_shown", False)),
 ]
 
@@ -138,7 +138,7 @@ class Merges(unittest.TestCase):
     def test_nothing_is_excused_without_a_divergence(self):
         history = merged()
         history.divergences.clear()
-        broken = "fences_rise one_holder lease_lasts done_once done_stays task_stays one_result"
+        broken = "fences_rise one_holder lease_lasts done_once done_stays one_result"
         self.assertEqual(set(rules.check(history)), {*broken.split(), "task_is_done_once"})
 
     def test_a_voter_that_went_back_was_on_the_other_side_until_then(self):

@@ -8,7 +8,6 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use knhk_mesh::identity::Scope;
 use knhk_mesh_machine::now;
 use tokio::sync::{RwLockWriteGuard, watch};
 use tokio::time::sleep;
@@ -17,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::destruction::{Destruction, Remains};
 use crate::disks::Part;
 use crate::faults::Faults;
+use crate::merges::Divergence;
 use crate::network::{LineFault, LineGuard};
 use crate::node::Node;
 use crate::plan::Disaster;
@@ -52,7 +52,9 @@ pub(crate) async fn inject(
 ) {
     let mut pause = faults.suspend().await;
     healing::check_commits_resume(cluster).await;
-    tokio::spawn(operator::merge_when_needed(cluster));
+    let has_restore =
+        disasters.iter().any(|it| matches!(it, Disaster::LostDisk | Disaster::LostMesh));
+    tokio::spawn(operator::merge_when_needed(cluster, has_restore));
 
     for disaster in disasters {
         note!("==== {disaster:?}");
@@ -66,13 +68,14 @@ pub(crate) async fn inject(
         let victim = cluster.leader_or_any().await;
         let mut run =
             DisasterRun { cluster, victim, pause: Some(pause), stale: None, ended_processes: 0 };
+        let mut divergence = None;
         match disaster {
             Disaster::LostMachine => run.lose_machine().await,
             Disaster::LostDisk => run.lose_disks(vec![victim]).await,
             Disaster::LostMesh => run.lose_disks(cluster.running()).await,
             Disaster::Rollback => run.roll_back(workload).await,
             Disaster::FlippedBit => run.flip_bit().await,
-            Disaster::NeedlessRecovery => run.recover_needlessly().await,
+            Disaster::NeedlessRecovery => divergence = Some(run.recover_needlessly().await),
         }
 
         let is_calm = run.is_calm();
@@ -88,6 +91,9 @@ pub(crate) async fn inject(
 
         healing::until_merged(cluster).await;
         recovery.abort();
+        if let Some(divergence) = divergence {
+            divergence.check(cluster).await;
+        }
         workload.pause_until_converged().await;
         records::note_met(cluster.ended_processes() > run.ended_processes);
         workload.check_after_repair().await;
@@ -238,21 +244,12 @@ impl DisasterRun {
         });
     }
 
-    async fn recover_needlessly(&mut self) {
+    async fn recover_needlessly(&mut self) -> Divergence {
         let node = one_of(&self.others());
         if chance(0.35) {
             self.pause = None;
         }
-
-        let _offline = self.cluster.lines.impair(&[node.number], LineFault::Cut);
-        self.cluster.losses.allow_divergence();
-        for _ in 0..3 {
-            sleep(up_to_ms(2_000)).await;
-            if operator::recover(node, Scope::Mesh).await {
-                break;
-            }
-        }
-        sleep(Duration::from_secs(2) + up_to_ms(7_000)).await;
+        Divergence::run(self.cluster, self.victim, node, self.is_calm()).await
     }
 }
 

@@ -17,6 +17,7 @@ mod replacement;
 
 mod destruction;
 mod healing;
+pub mod merges;
 mod upgrade;
 
 mod faults;

@@ -24,9 +24,13 @@ use crate::random::{any_of, chance, next_number};
 use crate::report::RECOVERIES;
 use crate::rules::{REPAIRS_WORK, on_host, text};
 use crate::timeline::note;
+use crate::work::NEVER_CLEARED;
 
 /// For how long claims have to fail before the operator recovers the voters.
 const PATIENCE: Duration = Duration::from_secs(4);
+
+/// Begins the names of the queues of `merges.rs`.
+pub(crate) const MERGE_QUEUES: &str = "merge-";
 
 static MERGED_LISTS: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
@@ -222,14 +226,39 @@ pub(crate) fn list_to_merge(node: &Node) -> Option<Vec<u8>> {
     if MERGED_LISTS.lock().contains(&list) { None } else { Some(list) }
 }
 
-/// Merges each `unmerged.jsonl` that appears or grows.
-pub(crate) async fn merge_when_needed(cluster: &Cluster) {
+/// Whether a line of a list has a task that has to get into its queue without the operator, or a
+/// conflict that has to stay one.
+fn is_ignored(line: &str, may_have_conflicts: bool) -> bool {
+    let Some(queue) = line.strip_prefix(r#"{"kind":"task","region":"","queue":""#) else {
+        return false;
+    };
+    let queue = queue.split('"').next().unwrap_or_default();
+    queue.starts_with(MERGE_QUEUES) || (NEVER_CLEARED.contains(&queue) && !may_have_conflicts)
+}
+
+/// Merges each `unmerged.jsonl` that appears or grows, without the tasks that are no conflicts.
+/// So the checks of the work find it if one of those is only listed.
+pub(crate) async fn merge_when_needed(cluster: &Cluster, has_restore: bool) {
+    // A group cannot tell how a task has ended that it has forgotten, or that its backup lacks.
+    let may_have_conflicts = has_restore || cluster.layout.retention.is_some();
     loop {
         sleep(Duration::from_secs(1)).await;
         for node in cluster.running() {
-            let path = node.folder.join("unmerged.jsonl");
             let Some(list) = list_to_merge(node) else { continue };
-            let done = node.call(|mesh| async move { mesh.merge_unmerged(&path, None).await });
+            let wanted: String = String::from_utf8_lossy(&list)
+                .split_inclusive('\n')
+                .filter(|line| !is_ignored(line, may_have_conflicts))
+                .collect();
+            if wanted.is_empty() {
+                MERGED_LISTS.lock().push(list);
+                continue;
+            }
+
+            let path = node.folder.join("wanted.jsonl");
+            let done = node.call(|mesh| async move {
+                fs::write(&path, wanted).map_err(text)?;
+                mesh.merge_unmerged(&path, None).await.map_err(text)
+            });
             let done = maybe_interrupted(node, done).await;
             note!("{node} merges its list: {done:?}");
             if done.is_ok() {

@@ -81,6 +81,8 @@ rules! {
         "the leader answers a request only after the learner has stored it";
     COMMITS_RESUME: "docs/internals/explore.md", "gets a commit within 5 s";
     COPIES_MERGE: "docs/reference/claims.md", "is merged into it automatically";
+    MERGED_TASKS_RUN: "docs/reference/claims.md",
+        "is added, with its body, dependencies, key, subtasks and steps";
     CLAIMS_END: "docs/reference/claims.md", "so the name becomes free if the holder dies";
     BURSTS_ARE_SERVED: "docs/internals/explore.md", "no claim of a burst fails with `no_majority`";
     REQUESTS_ARE_RESENT: "docs/adr/0088-link-budget-and-request-table.md",

@@ -32,9 +32,8 @@ def check(history: History) -> Violations:
     lines = (line for file in history.unmerged for line in file.lines if "queue" in line)
     listed = grouped(lines, lambda line: f"{line['queue']}/{line['id']}")
     for add in history.of("backlog_add"):
-        is_listed = add.name in listed and history.is_diverged(add)
-        if add.ok and add.name not in history.backlog and not is_listed:
-            yield "task_stays", f"neither in the queue nor listed as unmerged: {told(add)}"
+        if add.ok and add.name not in history.backlog:
+            yield "task_stays", f"not in the queue: {told(add)}"
     takes_of = grouped(takes, lambda call: call.name)
     for name, finishes in grouped(history.of("backlog_finish"), lambda call: call.name).items():
         yield from _stays_done(history, history.backlog.get(name), finishes, listed.get(name, []))

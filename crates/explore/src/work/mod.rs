@@ -34,6 +34,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::agent::Agent;
+pub(crate) use self::tasks::NEVER_CLEARED;
 use crate::cluster::{Cluster, check_equal_roots_in};
 use crate::node::Node;
 use crate::plan::{Kind, Plan, Work};

@@ -22,6 +22,8 @@ pub(super) use checks::{
     check_expired, check_finished, check_kept, check_parked, check_results, check_throttles,
 };
 
+/// The queues in which nobody clears, retries or cancels a task, or uses an id twice.
+pub(crate) const NEVER_CLEARED: [&str; 3] = [JOBS, SHORT, PARKED];
 /// Enough for the time of the faults.
 const PARKED_TASKS: usize = 30;
 /// No run has so many faults that a task could fail.

@@ -1,0 +1,188 @@
+//! What a member that returns after a recovery adds to the queues by itself, and what it lists.
+
+use std::time::Duration;
+
+use knhk_mesh::Mesh;
+use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
+use knhk_mesh::tasks::{NewTask, TaskAction, TaskError, TaskState};
+use knhk_mesh_explore::cluster::Cluster;
+use knhk_mesh_explore::merges::Divergence;
+use knhk_mesh_explore::network::LineFault;
+use knhk_mesh_explore::node::Node;
+use knhk_mesh_explore::plan::Layout;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Node 0 is the only voter, and the others are its learners.
+async fn start(nodes: usize, protocol: u8) -> &'static Cluster {
+    let layout = Layout { has_one_voter: true, protocol, ..Layout::of(nodes) };
+    let cluster = Cluster::start(layout).await;
+    sleep(10 * SECOND).await;
+    cluster.until_copied().await;
+    cluster
+}
+
+fn task(id: &str) -> NewTask {
+    NewTask::new("").id(id)
+}
+
+async fn recover(node: &Node) {
+    node.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
+}
+
+async fn ids(node: &Node, state: TaskState) -> Vec<String> {
+    let tasks = node.call(|mesh| async move { mesh.queue("q").list(Some(state), 0, 100).await });
+    tasks.await.unwrap().into_iter().map(|task| task.id).collect()
+}
+
+/// The ids of the tasks in the list of `node`.
+fn listed(node: &Node) -> Vec<String> {
+    let list = std::fs::read_to_string(node.folder.join("unmerged.jsonl")).unwrap_or_default();
+    let ids = list.lines().filter_map(|line| line.split(r#""id":""#).nth(1)?.split('"').next());
+    ids.map(String::from).collect()
+}
+
+/// Runs the next task of the queue.
+async fn finish_next(mesh: &Mesh) -> Result<(), TaskError> {
+    mesh.queue("q").take().await?.finish("").await
+}
+
+simulated!(each_case_of_the_search_is_played_and_holds, 3, cases_of_the_search);
+async fn cases_of_the_search() {
+    check_cases(8, 6).await;
+}
+
+simulated!(unfinished_tasks_are_merged_at_protocol_version_7_too, 1, cases_at_version_7);
+async fn cases_at_version_7() {
+    check_cases(7, 5).await;
+}
+
+async fn check_cases(protocol: u8, cases: usize) {
+    let cluster = start(3, protocol).await;
+    let divergence = Divergence::run(cluster, cluster.node(0), cluster.node(1), true).await;
+    sleep(60 * SECOND).await;
+
+    assert_eq!(divergence.cases.len(), cases, "{:?}", divergence.cases);
+    divergence.check(cluster).await;
+
+    // The conflicts of `CancelledParent`, `SameId` and `Retried`.
+    assert_eq!(listed(cluster.node(0)), ["subtask", "task", "next", "task"]);
+}
+
+simulated!(a_clear_in_either_group_stops_only_what_depends_on_an_unknown_end, 1, clears);
+async fn clears() {
+    let cluster = start(2, 8).await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    let shared = old.call(|mesh| async move {
+        mesh.queue("q").add_all(["reused", "ran", "cancelled"].map(task).into()).await?;
+        finish_next(&mesh).await
+    });
+    shared.await.unwrap();
+
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    let at_old = old.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        finish_next(&mesh).await?;
+        queue.add(task("follows").after("ran")).await?;
+        queue.add_all(vec![task("next").after("cancelled"), task("last").after("next")]).await?;
+        queue.clear().await?;
+        queue.add(task("reused")).await
+    });
+    at_old.await.unwrap();
+
+    recover(new).await;
+    let at_new = new.call(|mesh| async move {
+        finish_next(&mesh).await?;
+        mesh.queue("q").act("cancelled", TaskAction::Cancel).await?;
+        mesh.queue("q").clear().await
+    });
+    at_new.await.unwrap();
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    assert_eq!(ids(new, TaskState::Waiting).await, ["follows", "reused"]);
+    assert_eq!(listed(old), ["next", "last"]);
+}
+
+simulated!(an_id_that_the_old_group_has_cleared_and_used_again_runs, 1, reused_id);
+async fn reused_id() {
+    let cluster = start(2, 8).await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    old.call(|mesh| async move { mesh.queue("q").add(task("nightly")).await }).await.unwrap();
+
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    let at_old = old.call(|mesh| async move {
+        finish_next(&mesh).await?;
+        mesh.queue("q").clear().await?;
+        mesh.queue("q").add(NewTask::new("second").id("nightly")).await
+    });
+    at_old.await.unwrap();
+    recover(new).await;
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    let merged = new.call(|mesh| async move { mesh.queue("q").get("nightly").await });
+    assert_eq!(merged.await.unwrap().body, "second".into());
+    assert!(listed(old).is_empty());
+}
+
+simulated!(a_merged_task_has_its_steps_and_its_wait, 1, steps_and_waits);
+async fn steps_and_waits() {
+    let cluster = start(2, 8).await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    let at_old = old.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        queue.add(task("agent")).await?;
+        let attempt = queue.take().await?;
+        queue.save_step("agent", attempt.task().fence, "paid", vec![7; 9_000]).await?;
+        queue.signal("agent", "approval", "yes").await
+    });
+    at_old.await.unwrap();
+    recover(new).await;
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    let steps = new.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        let attempt = queue.take().await?;
+        queue.steps(&attempt.task().id).await
+    });
+    assert_eq!(steps.await.unwrap().len(), 2);
+    assert!(listed(old).is_empty());
+}
+
+simulated!(a_copy_adds_no_task_that_a_newer_backup_lacks, 1, older_than_backup);
+async fn older_than_backup() {
+    let cluster = start(2, 8).await;
+    let [voter, stale] = [0, 1].map(|number| cluster.node(number));
+    voter.call(|mesh| async move { mesh.queue("q").add(task("cleared")).await }).await.unwrap();
+
+    let cut = cluster.lines.impair(&[stale.number], LineFault::Cut);
+    let path = voter.folder.join("backup");
+    let backed_up = voter.call(|mesh| {
+        let path = path.clone();
+        async move {
+            finish_next(&mesh).await.unwrap();
+            mesh.queue("q").clear().await.unwrap();
+            mesh.back_up_with(path, Keys::Included).await
+        }
+    });
+    backed_up.await.unwrap();
+    std::fs::copy(path, "backup").unwrap();
+
+    let down = voter.keep_down();
+    voter.kill();
+    voter.machine.erase_disk().unwrap();
+    restore_with_keys("backup".as_ref(), &voter.folder, Trust::AskPeers).unwrap();
+    drop(down);
+    voter.until_running().await;
+    sleep(10 * SECOND).await;
+    recover(voter).await;
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    assert!(ids(voter, TaskState::Waiting).await.is_empty());
+    assert_eq!(listed(stale), ["cleared"]);
+}
