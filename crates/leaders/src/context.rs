@@ -32,7 +32,8 @@ pub struct Context {
     pub me: NodeKey,
     /// The settings of the own node.
     pub(crate) node: Arc<Settings>,
-    pub(crate) settings: LeaderSettings,
+    /// The settings of its voters.
+    pub settings: LeaderSettings,
     /// `None` if the node has no data folder.
     pub folder: Option<LogFolder>,
     /// The wall clock.

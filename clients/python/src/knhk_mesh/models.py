@@ -454,6 +454,10 @@ class Copies(BaseModel, extra="allow"):
     region: str | None
     current: list[str]
     behind: list[str]
+    single_points_of_failure: list[str] = []
+    """The voters whose loss would stop the tasks and claims now."""
+    availability: str = ""
+    """One line for people: whether one machine can stop them, and what would end that."""
     warning: str | None
 
 

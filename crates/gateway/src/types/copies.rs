@@ -15,6 +15,13 @@ pub struct Copies {
     pub current: Vec<String>,
     /// The names of the other voters and learners.
     pub behind: Vec<String>,
+    /// The names of the voters whose loss would stop the group now: none if it can spare any one,
+    /// and all if the node reaches no majority.
+    #[serde(default)]
+    pub single_points_of_failure: Vec<String>,
+    /// One line for people: whether one machine can stop the group, and what would end that.
+    #[serde(default)]
+    pub availability: String,
     /// Why there is only one copy although another member may keep a second, or why the copies are
     /// not confirmed or compared.
     pub warning: Option<String>,
@@ -49,8 +56,15 @@ pub struct Recovery {
 
 impl From<leaders::Copies> for Copies {
     fn from(copies: leaders::Copies) -> Self {
-        let leaders::Copies { region, current, behind, warning, recovery, .. } = copies;
-        Copies { region, current, behind, warning, recovery: recovery.map(Recovery::from) }
+        Copies {
+            region: copies.region,
+            current: copies.current,
+            behind: copies.behind,
+            single_points_of_failure: copies.single_points_of_failure,
+            availability: copies.availability,
+            warning: copies.warning,
+            recovery: copies.recovery.map(Recovery::from),
+        }
     }
 }
 

@@ -15,9 +15,9 @@ use knhk_mesh_leaders::members::{has_stopped, is_gone, label, reaches};
 use knhk_mesh_leaders::protocol::{Announcement, NodeKey};
 use knhk_mesh_leaders::recovery::Recoveries;
 use knhk_mesh_leaders::recovery::report::Recovery;
-use knhk_mesh_node::members::{Presence, presence};
 use knhk_mesh_node::node_task::NodeView;
 
+use super::availability::{Availability, is_in_scope, is_offline, may_vote};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::health::{Problem, Warning};
@@ -36,6 +36,11 @@ pub struct Copies {
     pub current: Vec<String>,
     /// The names of the other voters and learners.
     pub behind: Vec<String>,
+    /// The names of the voters whose loss would stop the group now: none if it can spare any one,
+    /// and all if this node reaches no majority.
+    pub single_points_of_failure: Vec<String>,
+    /// One line for people: whether one machine can stop the group, and what would end that.
+    pub availability: String,
     /// Why there is only one copy although another member may keep a second, or why the copies are
     /// not confirmed or compared.
     pub warning: Option<String>,
@@ -69,10 +74,18 @@ impl<'a> CopyReport<'a> {
 
         let warnings = self.warnings_of(view, &known, &holders);
         let texts = warnings.iter().map(ToString::to_string);
+        let availability = Availability::of(view, &known, self.context.settings.region_voters);
+
+        // The leader lists a former member for a while, but its copy will never catch up.
+        let mut behind = holders.behind;
+        behind.retain(|node| !is_gone(view.node, *node));
+
         Some(Copies {
             region: region_of(&known),
             current: [names(view, &holders.voters), names(view, &holders.learners)].concat(),
-            behind: names(view, &holders.behind),
+            behind: names(view, &behind),
+            single_points_of_failure: availability.single_points_of_failure(),
+            availability: availability.in_words(),
             warning: texts.reduce(|first, next| format!("{first}. Also, {next}")),
             recovery: self.recoveries.last(scope),
         })
@@ -221,11 +234,7 @@ fn region_of(known: &Announcement) -> Option<String> {
 
 /// An offline learner is normal, so only voters count.
 fn offline_voters(view: &NodeView<'_>, known: &Announcement) -> Option<Warning> {
-    let is_offline = |node: &NodeKey| {
-        let id = NodeId(*node);
-        id != view.node.id() && presence(view, &id, view.is_linked(&id)) != Presence::Here
-    };
-    let offline = Vec::from_iter(known.voter_nodes().filter(is_offline));
+    let offline = Vec::from_iter(known.voter_nodes().filter(|node| is_offline(view, *node)));
     if offline.is_empty() {
         return None;
     }
@@ -238,13 +247,9 @@ fn offline_voters(view: &NodeView<'_>, known: &Announcement) -> Option<Warning> 
 fn why_only_one(view: &NodeView<'_>, known: &Announcement, only: NodeKey) -> Option<String> {
     let node = view.node;
     let region = &known.group.region;
-    let is_in_scope = |id: &NodeId| {
-        region.is_empty() || node.member(id).is_some_and(|member| member.region == *region)
-    };
     let all = node.announced_by_members().map(|(id, _)| id).chain([node.id()]);
-    let may_keep = all.filter(|id| {
-        id.0 != only && node.may_lead(id) && !node.is_ephemeral(id) && is_in_scope(id)
-    });
+    let may_keep =
+        all.filter(|id| id.0 != only && may_vote(node, id) && is_in_scope(node, id, region));
     // The lowest rank is the member that will have a copy first.
     let rank = |id: NodeId| {
         let has_begun = known.trailer.learners.behind.contains(&id.0);

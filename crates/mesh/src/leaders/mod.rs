@@ -15,6 +15,8 @@
 //! Raft tolerates crashes, not liars, so only nodes whose pass allows it take part.
 
 #[cfg(feature = "queues")]
+pub(crate) mod availability;
+#[cfg(feature = "queues")]
 pub(crate) mod copies;
 #[cfg(feature = "queues")]
 mod merged;

@@ -157,15 +157,18 @@ fn status(status: &Status) -> String {
         let _ = writeln!(out, "frozen: {}", status.frozen.join(", "));
     }
     out.push_str(&versions_in_words(name, versions));
-    if !others.is_empty() {
-        if let Some(only) = &status.only_voter {
-            let why = "because it is the only voter";
-            let _ = writeln!(out, "tasks and claims stop while {only} is offline, {why}");
+
+    // A node that is no member does not learn who votes now.
+    let is_member = matches!(&**state, "ready" | "starting" | "recovering");
+    for copies in copies {
+        if is_member && !copies.availability.is_empty() {
+            let _ = writeln!(out, "{}", copies.availability);
         }
-        for copies in copies {
+        if !others.is_empty() {
             out.push_str(&copies_in_words(copies, status));
         }
     }
+
     for warning in warnings {
         let _ = writeln!(out, "WARNING: {}", warning.message);
     }
@@ -336,7 +339,7 @@ mod tests {
         let rest = json!({
             "release": "9.0.0", "protocol": 8, "mesh_version": 7, "upgrade": "upgrade bob",
             "copies": [
-                { "current": ["ada", "bob"], "behind": ["cat"] },
+                { "current": ["ada", "bob"], "behind": ["cat"], "availability": "ada is needed" },
                 { "region": "local", "current": ["ada"], "behind": [], "warning": "only one" },
             ],
             "paths": { "bob": { "path": "relayed", "relay": "vm" } },
@@ -369,6 +372,7 @@ mod tests {
                      offline: cat for 10 min\n\
                      ada runs 9.0.0, and the mesh speaks protocol version 7\n\
                      upgrade bob\n\
+                     ada is needed\n\
                      tasks and claims are stored on ada, bob (behind: cat)\n\
                      WARNING: only one\n\
                      PROBLEM: the clock is wrong: set it\n";
@@ -387,6 +391,7 @@ mod tests {
         let mut refused = sample();
         refused["state"] = "refused".into();
         assert!(shown(&refused).starts_with("ada is NOT a member"));
+        assert!(!shown(&refused).contains("ada is needed"));
     }
 
     #[test]
