@@ -45,6 +45,28 @@ fn a_machine_that_leaves_keeps_its_results_in_the_mesh_and_can_join_again() {
 }
 
 #[test]
+fn the_only_voter_among_members_that_cannot_vote_is_told_to_add_one_that_can() {
+    let folder = Folder::new();
+    let (ada, _) = member(&folder, "ada", "ada", &["up"]);
+    let line = "\ntasks and claims stop while ada is offline, because it is the only voter. To end \
+                that, add two more machines";
+    until("the lone node names the risk", || ada.tell(&["status"]).contains(line).then_some(()));
+    assert!(ada.tell(&["status", "--check"]).ends_with("no problems\n"));
+
+    let invitation = ada.tell(&["invite", "--no-lead"]);
+    let _bob = member(&folder, "bob", "bob", &["join", invitation.trim()]);
+    ada.await_members(2);
+    assert!(ada.tell(&["status"]).contains(&format!("{line} (bob cannot vote)\n")));
+    assert_eq!(ada.json(&["status"])["copies"][0]["single_points_of_failure"][0], "ada");
+
+    let refused = ada.ask(&["leave"]);
+    let told = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(6), "{told}");
+    assert_eq!(told.matches("because").count(), 1, "{told}");
+    assert!(told.contains("add a machine that may vote") && !told.contains("online"), "{told}");
+}
+
+#[test]
 fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     let folder = Folder::new();
     let (ada, _) = member(&folder, "ada", "ada", &["up"]);

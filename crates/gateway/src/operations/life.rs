@@ -150,10 +150,14 @@ async fn leave(Leave { departure }: Leave, call: Call) -> Result<Left, Error> {
     let departed = tokio::spawn(async move { node.depart(departure.force).await }).await;
     match departed.unwrap_or(Err(Stopped.into())) {
         Ok(handover) => Ok(Left::new(&call.node, handover)),
-        Err(error @ LeaveError::WouldLose(_)) => {
-            let help = "run it again when another member is online, or leave anyway: `knhk-mesh \
-                        leave --force`";
-            Err(Error::with_code(Code::Conflict, error, help))
+        Err(LeaveError::WouldLose(handover)) => {
+            let remedy = if handover.needs_new_voter() {
+                "first add a machine that may vote, with a plain `knhk-mesh invite`"
+            } else {
+                "run it again when another member is online"
+            };
+            let help = format!("{remedy}, or leave anyway: `knhk-mesh leave --force`");
+            Err(Error::with_code(Code::Conflict, LeaveError::WouldLose(handover), &help))
         }
         Err(_) => Err(Stopped.into()),
     }

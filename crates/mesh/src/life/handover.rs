@@ -63,6 +63,8 @@ pub struct Handover {
     /// The groups of voters in which it still votes.
     #[cfg(feature = "queues")]
     pub kept_seats: Vec<KeptSeat>,
+    /// The regions of those groups in which no other member may vote; `None` for the mesh.
+    pub(crate) groups_without_successor: Vec<Option<String>>,
     /// The lasting members that are here hold fewer records than this node.
     is_ahead: bool,
     /// No other permanent member is left, so nobody needs its vote.
@@ -98,10 +100,41 @@ impl Handover {
         losses
     }
 
+    /// Whether no other member may ever take one of its votes, so that waiting does not help.
+    #[must_use]
+    pub const fn needs_new_voter(&self) -> bool {
+        !self.groups_without_successor.is_empty()
+    }
+
     #[cfg(feature = "queues")]
     fn seats_that_stop_claims(&self) -> Vec<String> {
-        let stops_claims = |seat: &&KeptSeat| !self.is_last && seat.why != WhyKept::NoSpare;
-        self.kept_seats.iter().filter(stops_claims).map(ToString::to_string).collect()
+        if self.is_last {
+            return Vec::new();
+        }
+
+        // The groups of the mesh and of the region usually have the same reason.
+        let mut groups_by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for seat in &self.kept_seats {
+            let is_irreplaceable = self.groups_without_successor.contains(&seat.region);
+            let reason = match seat.why {
+                WhyKept::NoSpare => continue,
+                WhyKept::NoSuccessor if is_irreplaceable => "no other member may take its vote",
+                WhyKept::NoSuccessor => "no member that could take its vote is online",
+                WhyKept::NoMajority => "too few voters are online to pass on its vote",
+                _ => "the other voters did not take over its vote in time",
+            };
+            let group = match &seat.region {
+                Some(region) => format!("region {region}"),
+                None => "the mesh".into(),
+            };
+            groups_by_reason.entry(reason).or_default().push(group);
+        }
+
+        let mut losses = Vec::new();
+        for (reason, groups) in groups_by_reason {
+            losses.push(format!("{reason} for the tasks and claims of {}", groups.join(" and ")));
+        }
+        losses
     }
 
     #[cfg(not(feature = "queues"))]

@@ -10,7 +10,7 @@ use knhk_mesh_leaders::context::Context;
 use knhk_mesh_leaders::group::bootstrap::start_first;
 use knhk_mesh_leaders::group::hand_over::give_up_seats;
 use knhk_mesh_leaders::recovery::founding::init;
-use knhk_mesh_leaders::{FoundError, LeaderSettings, Leaders, Logs};
+use knhk_mesh_leaders::{FoundError, LeaderSettings, Leaders, Logs, WhyKept};
 use knhk_mesh_node::agents::Agents;
 use knhk_mesh_node::node_task::NodeHandle;
 use tokio::sync::Notify;
@@ -20,6 +20,7 @@ use crate::admission::FirstGroup;
 use crate::blobs::Blobs;
 use crate::clock::WallClock;
 use crate::error::Stopped;
+use crate::leaders::availability::has_possible_successor;
 use crate::life::Handover;
 use crate::task_storage::{self, live::LiveLogs};
 
@@ -141,6 +142,18 @@ impl Queues {
     /// Gives up the seats for good, and notes in `handover` those that the node still has.
     pub(crate) async fn hand_over(&self, handover: &mut Handover) {
         handover.kept_seats = give_up_seats(&self.leaders.voters, true).await;
+
+        for seat in &handover.kept_seats {
+            if seat.why != WhyKept::NoSuccessor {
+                continue;
+            }
+            let region = seat.region.clone().unwrap_or_default();
+            let handle = &self.leaders.context.handle;
+            let exists = handle.read(move |view| has_possible_successor(view.node, &region)).await;
+            if exists == Some(false) {
+                handover.groups_without_successor.push(seat.region.clone());
+            }
+        }
     }
 
     /// Gives up the seats before a shutdown, and logs those that the node still has.

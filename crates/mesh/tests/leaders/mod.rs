@@ -1,6 +1,7 @@
 //! Leaders and claims, in virtual time. `make leaders` runs more failovers.
 
 mod attempts;
+mod availability;
 mod cluster;
 mod conversations;
 mod copies;
