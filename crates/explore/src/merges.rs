@@ -41,6 +41,8 @@ pub enum Case {
     CancelledParent,
     /// Both cancel a task, and the old one retries it.
     Retried,
+    /// The old one clears a task that both have, and gives its id to another one.
+    ReusedId,
     /// The old one clears a task that a stale copy has, which is merged last.
     Cleared,
 }
@@ -64,7 +66,7 @@ impl Divergence {
     pub async fn run(cluster: &Cluster, old: &Node, new: &Node, is_calm: bool) -> Divergence {
         let mut cases = vec![Case::Job, Case::SameId];
         if is_calm && cluster.layout.retention.is_none() {
-            cases.extend([Case::Parent, Case::CancelledParent, Case::Retried]);
+            cases.extend([Case::Parent, Case::CancelledParent, Case::Retried, Case::ReusedId]);
         }
         let mut this = Divergence { number: next_number(), cases };
         this.play(old, before_the_cut).await;
@@ -95,7 +97,7 @@ impl Divergence {
     pub async fn check(&self, cluster: &Cluster) {
         for &case in &self.cases {
             let rule = match case {
-                Case::Job => MERGED_TASKS_RUN,
+                Case::Job | Case::ReusedId => MERGED_TASKS_RUN,
                 Case::Parent => PARENTS_WAIT,
                 Case::SameId => DEPENDENCIES_FIRST,
                 Case::CancelledParent | Case::Retried | Case::Cleared => TASK_COMMANDS_WORK,
@@ -128,7 +130,7 @@ impl Divergence {
         }
     }
 
-    /// Cuts off a learner that has the task of [`Case::Cleared`], if the old group has one to spare.
+    /// Cuts off a learner that has the task of [`Case::Cleared`], if the old group can spare one.
     async fn make_stale(&mut self, cluster: &Cluster, old: &Node, new: &Node) -> Option<LineGuard> {
         if !cluster.layout.has_one_voter || cluster.layout.protocol < VERSION_OF_REMOVED {
             return None;
@@ -180,7 +182,7 @@ async fn add_subtask(queue: &Queue, into: &Queue) -> Result<(), TaskError> {
 }
 
 async fn before_the_cut(case: Case, Queues { tasks, .. }: Queues) -> Result<(), TaskError> {
-    if matches!(case, Case::CancelledParent | Case::Retried) {
+    if matches!(case, Case::CancelledParent | Case::Retried | Case::ReusedId) {
         tasks.add(task(ID)).await?;
     }
     Ok(())
@@ -209,6 +211,11 @@ async fn in_the_old_group(case: Case, Queues { tasks, subtasks }: Queues) -> Res
             tasks.act(ID, Cancel).await?;
             tasks.act(ID, Retry).await
         }
+        Case::ReusedId => {
+            tasks.act(ID, Cancel).await?;
+            tasks.clear().await?;
+            tasks.add(NewTask::new("second").id(ID)).await.map(drop)
+        }
         Case::Cleared => {
             tasks.act(ID, Cancel).await?;
             tasks.clear().await.map(drop)
@@ -218,7 +225,7 @@ async fn in_the_old_group(case: Case, Queues { tasks, subtasks }: Queues) -> Res
 
 async fn in_the_new_group(case: Case, Queues { tasks, .. }: Queues) -> Result<(), TaskError> {
     match case {
-        Case::Job | Case::Cleared => {}
+        Case::Job | Case::ReusedId | Case::Cleared => {}
         Case::Parent => {
             tokio::spawn(timeout(120 * SECOND, cancel_what_is_ready(tasks)));
         }
@@ -253,6 +260,7 @@ async fn after_the_merge(case: Case, queues: Queues) -> Result<(), String> {
         Case::SameId => tasks.len() == 1 || tasks.iter().all(|task| task.body == "old".into()),
         Case::CancelledParent => subtasks.iter().all(|task| task.state.is_finished()),
         Case::Retried => states(&tasks) == [TaskState::Cancelled],
+        Case::ReusedId => matches!(&tasks[..], [task] if task.body == "second".into()),
         Case::Cleared => tasks.is_empty(),
     };
     if !is_right {

@@ -50,12 +50,12 @@ async fn finish_next(mesh: &Mesh) -> Result<(), TaskError> {
 
 simulated!(each_case_of_the_search_is_played_and_holds, 3, cases_of_the_search);
 async fn cases_of_the_search() {
-    check_cases(8, 6).await;
+    check_cases(8, 7).await;
 }
 
 simulated!(unfinished_tasks_are_merged_at_protocol_version_7_too, 1, cases_at_version_7);
 async fn cases_at_version_7() {
-    check_cases(7, 5).await;
+    check_cases(7, 6).await;
 }
 
 async fn check_cases(protocol: u8, cases: usize) {
@@ -103,28 +103,6 @@ async fn clears() {
 
     assert_eq!(ids(new, TaskState::Waiting).await, ["follows", "reused"]);
     assert_eq!(listed(old), ["next", "last"]);
-}
-
-simulated!(an_id_that_the_old_group_has_cleared_and_used_again_runs, 1, reused_id);
-async fn reused_id() {
-    let cluster = start(2, 8).await;
-    let [old, new] = [0, 1].map(|number| cluster.node(number));
-    old.call(|mesh| async move { mesh.queue("q").add(task("nightly")).await }).await.unwrap();
-
-    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
-    let at_old = old.call(|mesh| async move {
-        finish_next(&mesh).await?;
-        mesh.queue("q").clear().await?;
-        mesh.queue("q").add(NewTask::new("second").id("nightly")).await
-    });
-    at_old.await.unwrap();
-    recover(new).await;
-    drop(cut);
-    sleep(60 * SECOND).await;
-
-    let merged = new.call(|mesh| async move { mesh.queue("q").get("nightly").await });
-    assert_eq!(merged.await.unwrap().body, "second".into());
-    assert!(listed(old).is_empty());
 }
 
 simulated!(a_merged_task_has_its_steps_and_its_wait, 1, steps_and_waits);

@@ -54,6 +54,7 @@ fn each_rule_has_a_planted_fault() {
     let patch = concat!(
         include_str!("../planted/core.patch"),
         include_str!("../planted/freeing.patch"),
+        include_str!("../planted/merge.patch"),
         include_str!("../planted/mesh.patch"),
         include_str!("../planted/safety.patch"),
         include_str!("../planted/steps.patch"),
