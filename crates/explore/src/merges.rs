@@ -12,6 +12,7 @@ use knhk_mesh::tasks::{NewTask, Next, Queue, TakeOptions, TaskError, TaskInfo, T
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
+use crate::disks;
 use crate::network::{LineFault, LineGuard};
 use crate::node::Node;
 use crate::operator::{self, MERGE_QUEUES};
@@ -24,7 +25,7 @@ const ID: &str = "task";
 /// The tasks of [`Case::Job`] in their order, without the subtask.
 const JOB: [&str; 5] = [ID, "part-1", "part-2", "sum", "last"];
 /// A payload of this size travels in the log.
-const ATTACHED_BYTES: usize = 9_000;
+const ATTACHED_BYTES: usize = 5_000;
 /// The protocol version from which a group learns what a copy has cleared.
 const VERSION_OF_REMOVED: u8 = 8;
 
@@ -49,15 +50,19 @@ pub enum Case {
 
 /// The cases of one recovery.
 pub struct Divergence {
+    /// Names its queues, and begins its attached body.
     number: u64,
+    /// Whether the old group has stored that body in its table. A busy leader may decline it.
+    is_attached: bool,
     /// Those whose calls were all acknowledged so far.
     pub cases: Vec<Case>,
 }
 
-/// The queues of a case, at one node.
+/// What the calls of a case need, at one node.
 struct Queues {
     tasks: Queue,
     subtasks: Queue,
+    attached_body: Vec<u8>,
 }
 
 impl Divergence {
@@ -68,7 +73,7 @@ impl Divergence {
         if is_calm && cluster.layout.retention.is_none() {
             cases.extend([Case::Parent, Case::CancelledParent, Case::Retried, Case::ReusedId]);
         }
-        let mut this = Divergence { number: next_number(), cases };
+        let mut this = Divergence { number: next_number(), is_attached: false, cases };
         this.play(old, before_the_cut).await;
         sleep(SECOND).await;
 
@@ -76,6 +81,7 @@ impl Divergence {
         cluster.losses.allow_divergence();
         let stale = if is_calm { this.make_stale(cluster, old, new).await } else { None };
         this.play(old, in_the_old_group).await;
+        this.is_attached = !this.is_body_a_file(cluster);
 
         for _ in 0..3 {
             sleep(up_to_ms(2_000)).await;
@@ -95,6 +101,11 @@ impl Divergence {
 
     /// Checks the cases, once the copies are merged.
     pub async fn check(&self, cluster: &Cluster) {
+        // Voters fetch a content that a merge has dropped, if its copy stays in reach long enough.
+        if self.cases.contains(&Case::Job) && self.is_attached && self.is_body_a_file(cluster) {
+            MERGED_TASKS_RUN.broken(format!("the body #{} has left the table", self.number));
+        }
+
         for &case in &self.cases {
             let rule = match case {
                 Case::Job | Case::ReusedId => MERGED_TASKS_RUN,
@@ -111,9 +122,17 @@ impl Divergence {
         }
     }
 
+    fn is_body_a_file(&self, cluster: &Cluster) -> bool {
+        cluster.permanent().iter().any(|node| disks::contents(node).contains_key(&self.number))
+    }
+
     fn queues(&self, mesh: &Mesh, case: Case) -> Queues {
         let name = format!("{MERGE_QUEUES}{}-{case:?}", self.number);
-        Queues { tasks: mesh.queue(&name), subtasks: mesh.queue(&format!("{name}-subtasks")) }
+        Queues {
+            tasks: mesh.queue(&name),
+            subtasks: mesh.queue(&format!("{name}-subtasks")),
+            attached_body: self.number.to_le_bytes().repeat(ATTACHED_BYTES / 8),
+        }
     }
 
     /// Makes the calls of each case at `node`, and drops the cases in which one fails.
@@ -188,12 +207,13 @@ async fn before_the_cut(case: Case, Queues { tasks, .. }: Queues) -> Result<(), 
     Ok(())
 }
 
-async fn in_the_old_group(case: Case, Queues { tasks, subtasks }: Queues) -> Result<(), TaskError> {
+async fn in_the_old_group(case: Case, queues: Queues) -> Result<(), TaskError> {
+    let Queues { tasks, subtasks, attached_body } = queues;
     match case {
         Case::Job => {
             let job = vec![
                 task(ID),
-                NewTask::new(vec![7; ATTACHED_BYTES]).id("part-1"),
+                NewTask::new(attached_body).id("part-1"),
                 task("part-2"),
                 task("sum").after("part").key("key"),
                 task("last").key("key"),
@@ -254,7 +274,7 @@ async fn after_the_merge(case: Case, queues: Queues) -> Result<(), String> {
     let states = |all: &[TaskInfo]| Vec::from_iter(all.iter().map(|task| task.state));
 
     let is_right = match case {
-        Case::Job => return check_job(&queues.tasks, tasks).await,
+        Case::Job => return check_job(&queues, tasks).await,
         Case::Parent => [states(&tasks), states(&subtasks)] == [[TaskState::Waiting]; 2],
         // After a further recovery, the old group may be the one that has won.
         Case::SameId => tasks.len() == 1 || tasks.iter().all(|task| task.body == "old".into()),
@@ -269,7 +289,7 @@ async fn after_the_merge(case: Case, queues: Queues) -> Result<(), String> {
     Ok(())
 }
 
-async fn check_job(queue: &Queue, mut tasks: Vec<TaskInfo>) -> Result<(), String> {
+async fn check_job(queues: &Queues, mut tasks: Vec<TaskInfo>) -> Result<(), String> {
     let subtasks = tasks.extract_if(.., |task| task.parent.is_some()).count();
     let ids = Vec::from_iter(tasks.iter().map(|task| &task.id[..]));
     if ids != JOB || subtasks != 1 || tasks.iter().any(|task| task.state != TaskState::Waiting) {
@@ -281,8 +301,8 @@ async fn check_job(queue: &Queue, mut tasks: Vec<TaskInfo>) -> Result<(), String
         return Err(format!("these do not wait for each other: {sum:?}, {last:?}"));
     }
 
-    let body = queue.read(&tasks[1].body).await.map_err(text)?;
-    if body != [7; ATTACHED_BYTES] {
+    let body = queues.tasks.read(&tasks[1].body).await.map_err(text)?;
+    if body != queues.attached_body {
         return Err("its attached body has changed".into());
     }
     Ok(())

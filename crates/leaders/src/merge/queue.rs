@@ -41,20 +41,11 @@ pub(super) async fn merge_level(
 
     let mut ancestors = Ancestors::new(client, copy, terms, origin);
     let mut sender = Sender::new(client, name, terms);
-    let mut keeps_numbers = true;
     for mut item in difference.numbered_task_items() {
         let is_new = matches!(item, MergeItem::NumberedTask { .. });
         let Some(task) = item.task_mut() else { continue };
         if task.spec.depth() != depth {
             continue;
-        }
-
-        // A task that waits for a batch goes to the end of the queue, so all later ones have to.
-        if is_new && !task.details.after_batches.is_empty() {
-            keeps_numbers = false;
-        }
-        if is_new && !keeps_numbers {
-            task.number = 0;
         }
 
         let may_add = if !is_new {
