@@ -216,23 +216,32 @@ async fn laptop_is_near() {
     assert_eq!(leader(cluster).await, 1);
 }
 
-simulated!(a_restart_while_the_laptop_sleeps_stops_no_commit, 1, restart_while_asleep);
+simulated!(
+    restarts_while_the_laptop_sleeps_stop_no_commit_and_leave_three_voters,
+    3,
+    restart_while_asleep
+);
 async fn restart_while_asleep() {
     let cluster = start().await;
     cluster.node(LAPTOP).machine.sleep();
+    let cut = cluster.lines.impair(&[LAPTOP], LineFault::Cut);
     sleep(60 * SECOND).await;
 
     for number in [0, 1] {
         let down = cluster.node(number).keep_down();
         cluster.node(number).stop().await;
         commit(cluster.node(1 - number)).await.unwrap();
+        sleep(60 * SECOND).await;
         drop(down);
         sleep(10 * SECOND).await;
+        assert_eq!(voters(cluster, 0).await, [0, 1, LAPTOP]);
     }
 
+    cluster.node(0).kill_for_good();
+    sleep(60 * SECOND).await;
+    drop(cut);
     cluster.node(LAPTOP).machine.wake();
-    sleep(15 * SECOND).await;
-    assert_eq!(voters(cluster, 0).await, [0, 1, LAPTOP]);
+    assert_commits_resume(cluster).await;
 }
 
 simulated!(the_seat_of_a_lost_laptop_goes_to_the_next_member, 1, laptop_is_replaced);

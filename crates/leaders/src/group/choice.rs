@@ -42,6 +42,8 @@ pub(crate) struct Candidate {
     pub(crate) relayed: Relayed,
     /// Its id, if it is a voter.
     pub(crate) seat: Option<VoterId>,
+    /// Its id, if it is a learner of a single voter.
+    pub(crate) learner: Option<VoterId>,
     pub(crate) state: State,
 }
 
@@ -150,8 +152,8 @@ fn fill_third_seat<'a>(
     } else if others.iter().any(|other| other.state <= worst) {
         others.retain(|other| other.state <= worst);
     } else if second.state <= worst {
-        // Without a spare it keeps its seat, because it can catch up from either of the two.
-        others.retain(|other| other.seat.is_some() && other.state != State::Gone);
+        // One that has a log can catch up from either of the two when it returns.
+        others.retain(|other| other.seat.or(other.learner).is_some() && other.state != State::Gone);
     } else {
         return None;
     }
@@ -229,7 +231,7 @@ mod tests {
     /// and O an always-on member. U, Q, A, S and G are the states other than `Here`. The result is
     /// empty if nothing can change. P and M mark members that are partly or mostly relayed, and D
     /// one without a disk. A question mark stands for one that does not say whether it has a disk,
-    /// and N for one that is no admin.
+    /// N for one that is no admin, and L for a learner.
     fn chosen(candidates: &str, max: usize) -> Vec<u8> {
         use State::{Away, Gone, Here, Quiet, Stopping, Unknown};
         let states = [('U', Unknown), ('Q', Quiet), ('A', Away), ('S', Stopping), ('G', Gone)];
@@ -250,6 +252,7 @@ mod tests {
                 _ => Relayed::Never,
             },
             seat: text.ends_with('*').then_some(number.into()),
+            learner: text.contains('L').then_some(number.into()),
             state: states.iter().find(|(mark, _)| text.contains(*mark)).map_or(Here, |s| s.1),
         });
         let all = Vec::from_iter(all);
@@ -352,6 +355,8 @@ mod tests {
         assert_eq!(chosen("a1O* a1O* a1A* a1", 3), [0, 1, 3]);
         assert_eq!(chosen("a1O* a1O* a1G* a1", 3), [0, 1, 3]);
         assert_eq!(chosen("a1O* a1O* a1G*", 3), [0]);
+        assert_eq!(chosen("a1O* a1OL a1AL", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1OAL a1L", 3), [0]);
 
         assert_eq!(chosen("a1O* a1OA* a1* a1", 3), [0, 1, 2]);
         assert_eq!(chosen("a1O* a1OS* a1*", 3), [0, 1, 2]);

@@ -1,5 +1,7 @@
 //! Lists the members that are voters of a group, or could become one.
 
+use std::collections::BTreeMap;
+
 use knhk_mesh_core::admission::Pass;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
@@ -8,10 +10,10 @@ use knhk_mesh_node::node_task::NodeView;
 use super::REPLACE_AFTER;
 use crate::group::choice::{Candidate, State};
 use crate::members::{has_stopped, is_gone, may_displace, reaches};
-use crate::protocol::NodeKey;
+use crate::protocol::{NodeKey, VoterId};
 use crate::raft::voter::Voter;
 
-/// The voters, and the members that may lead and are not known to be absent.
+/// The voters and learners, and the members that may lead and are not known to be absent.
 pub(super) fn candidates(
     view: &NodeView<'_>,
     voter: &Voter,
@@ -20,30 +22,9 @@ pub(super) fn candidates(
     let node = view.node;
     let group = &voter.log.owner.group;
     let seats = voter.seats();
-    let peers = node.registry().all().filter_map(|peer| node.registry().get(peer));
-    let peers = peers.filter(|peer| group.region.is_empty() || peer.region == group.region);
-    let spares = peers.filter(|peer| peer.is_member()).map(|peer| peer.id.0);
-    let spares = [node.id().0].into_iter().chain(spares).filter_map(|key| {
-        let is_spare = !seats.values().any(|seated| *seated == key) && node.may_lead(&NodeId(key));
-        let is_spare = is_spare && !node.is_frozen(&NodeId(key));
-        match is_spare.then(|| reaches(view, key))? {
-            Some(true) => Some((key, None, State::Here)),
-            Some(false) => None,
-            None => Some((key, None, State::Unknown)),
-        }
-    });
-    let voters = seats.iter().map(|(&id, &key)| {
-        let state = if is_gone(node, key) {
-            State::Gone
-        } else if voter.answers(id) {
-            State::Here
-        } else if has_stopped(node, key) || voter.silence_of(id) >= REPLACE_AFTER {
-            State::Away
-        } else {
-            State::Quiet
-        };
-        (key, Some(id), state)
-    });
+    let learners = learners_of(voter);
+    let spares = spares(view, voter, &learners).into_iter().map(|(key, state)| (key, None, state));
+    let voters = seats.iter().map(|(&id, &key)| (key, Some(id), state_of(node, voter, id, key)));
     let mut all: Vec<_> = voters
         .chain(spares)
         .map(|(key, seat, state)| {
@@ -68,6 +49,7 @@ pub(super) fn candidates(
                 may_learn: !node.is_ephemeral(&NodeId(key)),
                 relayed,
                 seat,
+                learner: learners.get(&key).copied(),
                 state,
             }
         })
@@ -80,6 +62,69 @@ pub(super) fn candidates(
         all[0].zone = settings.zone.clone();
     }
     all
+}
+
+/// The members that may lead and have no seat. Of the absent ones, only the `learners` are listed.
+fn spares(
+    view: &NodeView<'_>,
+    voter: &Voter,
+    learners: &BTreeMap<NodeKey, VoterId>,
+) -> Vec<(NodeKey, State)> {
+    let node = view.node;
+    let region = &voter.log.owner.group.region;
+    let peers = node.registry().all().filter_map(|peer| node.registry().get(peer));
+    let peers =
+        peers.filter(|peer| peer.is_member() && (region.is_empty() || peer.region == *region));
+
+    let mut spares = Vec::new();
+    for key in [node.id().0].into_iter().chain(peers.map(|peer| peer.id.0)) {
+        match reaches(view, key) {
+            Some(true) => spares.push((key, State::Here)),
+            Some(false) if learners.contains_key(&key) && !is_gone(node, key) => {
+                spares.push((key, State::Away));
+            }
+            Some(false) => {}
+            None => spares.push((key, State::Unknown)),
+        }
+    }
+
+    // The registry has no members that have stopped.
+    for &key in learners.keys() {
+        if has_stopped(node, key) && spares.iter().all(|(listed, _)| *listed != key) {
+            spares.push((key, State::Away));
+        }
+    }
+
+    let seats = voter.seats();
+    spares.retain(|(key, _)| {
+        let has_seat = seats.values().any(|seated| seated == key);
+        !has_seat && node.may_lead(&NodeId(*key)) && !node.is_frozen(&NodeId(*key))
+    });
+    spares
+}
+
+/// The state of the voter `id`, on the node `key`.
+fn state_of(node: &Node, leader: &Voter, id: VoterId, key: NodeKey) -> State {
+    if is_gone(node, key) {
+        State::Gone
+    } else if leader.answers(id) {
+        State::Here
+    } else if has_stopped(node, key) || leader.silence_of(id) >= REPLACE_AFTER {
+        State::Away
+    } else {
+        State::Quiet
+    }
+}
+
+/// The id of each node that is a learner, if `voter` is the only voter.
+fn learners_of(voter: &Voter) -> BTreeMap<NodeKey, VoterId> {
+    let members = voter.members();
+    if !members.voter_ids().eq([voter.log.owner.id]) {
+        return BTreeMap::new();
+    }
+
+    let others = members.nodes().filter(|(_, key)| **key != voter.context.me);
+    others.map(|(id, key)| (*key, *id)).collect()
 }
 
 /// Whether the record of a member says if it has a disk. The stored record of one that has been

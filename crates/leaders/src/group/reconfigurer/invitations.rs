@@ -81,7 +81,7 @@ pub(super) async fn renew_lost_logs(
     let mut silent = Vec::new();
     for candidate in candidates.iter() {
         let is_silent = matches!(candidate.state, State::Quiet | State::Away);
-        if is_silent && !pauses.is_paused(candidate.node) {
+        if candidate.seat.is_some() && is_silent && !pauses.is_paused(candidate.node) {
             silent.push(candidate.node);
         }
     }

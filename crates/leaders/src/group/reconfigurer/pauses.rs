@@ -57,7 +57,7 @@ impl Pauses {
     }
 
     /// Removes the paused members from `candidates`, and moves those that have failed to the end.
-    /// Voters are exempt from both.
+    /// Voters are exempt from both, and a paused learner stays as one that is away.
     pub(super) fn apply_to(&mut self, candidates: &mut Vec<Candidate>) {
         self.ends.retain(|_, end| end.elapsed() < REMEMBER_FOR);
         self.end_for_returned(candidates);
@@ -67,7 +67,13 @@ impl Pauses {
             Some(_) => None,
             None => self.last_end(candidate.node),
         });
-        candidates.retain(|candidate| candidate.seat.is_some() || !self.is_paused(candidate.node));
+        candidates.retain_mut(|candidate| {
+            if candidate.seat.is_some() || !self.is_paused(candidate.node) {
+                return true;
+            }
+            candidate.state = State::Away;
+            candidate.learner.is_some()
+        });
     }
 
     /// Ends the pause of each node that was out of reach, and is back.

@@ -33,6 +33,13 @@ pub(crate) struct Placement {
     alone_since: Option<Instant>,
 }
 
+/// Whether the voter and its learners are two always-on members and a third. They vote together
+/// once the two run, and the third needs its place in the group for that if it still sleeps.
+fn will_all_vote(all: &[Candidate]) -> bool {
+    let copies = || all.iter().filter(|it| it.seat.or(it.learner).is_some() && !it.is_diskless);
+    copies().count() == COPIES && copies().filter(|it| it.is_always_on).count() == 2
+}
+
 impl Reconfigurer {
     /// Adds, confirms and removes learners, after the voters have been chosen among `all`.
     pub(super) async fn place_learners(&mut self, all: &[Candidate]) -> Result<(), ChangeError> {
@@ -49,6 +56,7 @@ impl Reconfigurer {
         let pool = self.learner_pool(all, &present);
         self.note_overdue(pool.first().map(|best| best.node));
         let mut wanted = self.confirm(&pool[..pool.len().min(COPIES - 1)]).await;
+        let keeps_absent = will_all_vote(all);
         let before = std::mem::take(&mut self.placement.absent);
         for (&id, &node) in &present {
             let is_absent = pool.iter().all(|candidate| candidate.node != node);
@@ -60,7 +68,7 @@ impl Reconfigurer {
                 self.placement.absent.insert(id, since);
             }
             let has_room = wanted.len() < COPIES - 1 && wanted.values().all(|other| *other != node);
-            if has_room && since.elapsed() < REPLACE_AFTER {
+            if has_room && (keeps_absent || since.elapsed() < REPLACE_AFTER) {
                 wanted.insert(id, node);
             }
         }

@@ -55,7 +55,7 @@ pub(super) async fn choose_voters(
         if let Some(wanted) = seats_of(&chosen, &agreed) {
             let stays_the_same = occasion == Occasion::Routine && wanted == current;
             if to_invite.is_empty() || stays_the_same {
-                replace_voters(voter, pauses, wanted, occasion).await?;
+                replace_voters(voter, pauses, wanted, &agreed, occasion).await?;
                 return remove_learners(voter).await;
             }
         }
@@ -73,7 +73,7 @@ pub(super) async fn choose_voters(
 fn seats_of(chosen: &[&Candidate], agreed: &BTreeMap<NodeKey, VoterId>) -> Option<Seats> {
     let mut seats = Seats::new();
     for candidate in chosen {
-        let id = agreed.get(&candidate.node).copied().or(candidate.seat)?;
+        let id = agreed.get(&candidate.node).copied().or(candidate.seat).or(candidate.learner)?;
         seats.insert(id, candidate.node);
     }
     Some(seats)
@@ -113,12 +113,17 @@ async fn replace_voters(
     voter: &Arc<Voter>,
     pauses: &mut Pauses,
     wanted: Seats,
+    agreed: &BTreeMap<NodeKey, VoterId>,
     occasion: Occasion,
 ) -> Result<(), ChangeError> {
     let current = voter.seats();
     if current == wanted {
         return Ok(());
     }
+
+    // A learner that is away was not invited, and catches up when it returns.
+    let mut newcomers = wanted.clone();
+    newcomers.retain(|id, node| !current.contains_key(id) && agreed.contains_key(node));
 
     // A new voter that catches up slows the group down, which must not fail claims. So a hand-over
     // extends the timeouts before each of the two steps.
@@ -127,7 +132,7 @@ async fn replace_voters(
     }
     voter.learners.passive.lock().retain(|id| !wanted.contains_key(id));
     let added = change_members(voter, ChangeMembers::AddNodes(wanted.clone())).await?;
-    until_caught_up(voter, pauses, &wanted, &current, added).await?;
+    until_caught_up(voter, pauses, &wanted, &newcomers, added).await?;
 
     if occasion == Occasion::HandOver {
         voter.context.begin_hand_over();
@@ -154,17 +159,14 @@ async fn remove_learners(voter: &Voter) -> Result<(), ChangeError> {
     Ok(())
 }
 
-/// Waits until a majority of `wanted`, and all that are not `current`, have the entry `added`.
+/// Waits until a majority of `wanted`, and all `newcomers`, have the entry `added`.
 async fn until_caught_up(
     voter: &Voter,
     pauses: &mut Pauses,
     wanted: &Seats,
-    current: &Seats,
+    newcomers: &Seats,
     added: LogId<VoterId>,
 ) -> Result<(), ChangeError> {
-    let mut newcomers = wanted.clone();
-    newcomers.retain(|id, _| !current.contains_key(id));
-
     // The wait goes on while a transfer advances, because the next change would make the transfer
     // of a snapshot begin again.
     let began = Instant::now();
@@ -185,7 +187,7 @@ async fn until_caught_up(
         if voter.leads().is_none() {
             return Err(ChangeError::NotLeader);
         }
-        if let Some(node) = stalled_newcomer(voter, &newcomers) {
+        if let Some(node) = stalled_newcomer(voter, newcomers) {
             pauses.pause(node);
             break;
         }
