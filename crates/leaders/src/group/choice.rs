@@ -132,7 +132,7 @@ fn plan_with(
 }
 
 /// The first two of the `always_on` members, which have the absent voters last, and a member that
-/// is not always on. The two are a majority, so it may sleep, and it votes when one of them is lost.
+/// is not always on. The two are a majority, so it may sleep until one of them is lost.
 fn fill_third_seat<'a>(
     all: &'a [Candidate],
     always_on: &[&'a Candidate],
