@@ -149,14 +149,18 @@ impl Divergence {
         }
     }
 
-    /// Cuts off a learner that has the task of [`Case::Cleared`], if the old group can spare one.
+    /// Cuts off a copy that has the task of [`Case::Cleared`], if the old group can spare one.
     async fn make_stale(&mut self, cluster: &Cluster, old: &Node, new: &Node) -> Option<LineGuard> {
-        if !cluster.layout.has_one_voter || cluster.layout.protocol < VERSION_OF_REMOVED {
+        if cluster.layout.protocol < VERSION_OF_REMOVED {
             return None;
         }
         let mut others = cluster.permanent();
         others.retain(|node| node.has_log() && ![old.number, new.number].contains(&node.number));
         let stale = others.first()?;
+        if others.len() == 1 && !cluster.layout.has_one_voter {
+            // The old group would lose its majority.
+            return None;
+        }
 
         let added = old.call(|mesh| {
             let queue = self.queues(&mesh, Case::Cleared).tasks;
