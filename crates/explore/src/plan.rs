@@ -516,6 +516,11 @@ impl Plan {
             // One member can then be stale, while another has the last writes.
             self.layout.nodes = self.layout.nodes.max(3);
         }
+        if first == NeedlessRecovery && chance(0.4) {
+            // The old group then goes on while one of its copies is stale.
+            self.layout.has_one_voter = true;
+            self.layout.nodes = self.layout.nodes.max(3);
+        }
         if is_alone {
             // With a small cache, most tasks are in the file that is damaged.
             self.layout = Layout { size_divisor: 128, ..Layout::of(1) };
