@@ -58,6 +58,7 @@ pub(crate) async fn inject(
 
     for disaster in disasters {
         note!("==== {disaster:?}");
+        operator::begin_disaster();
         let began = knhk_mesh_machine::now();
         cluster.until_copied().await;
         cluster.losses.note_outdated_copy(began);

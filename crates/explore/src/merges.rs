@@ -42,7 +42,7 @@ pub enum Case {
     CancelledParent,
     /// Both cancel a task, and the old one retries it.
     Retried,
-    /// The old one clears a task that both have, and gives its id to another one.
+    /// The old one clears a task that both have, and gives its id to one with a subtask.
     ReusedId,
     /// The old one clears a task that a stale copy has, which is merged last.
     Cleared,
@@ -113,6 +113,12 @@ impl Divergence {
                 Case::SameId => DEPENDENCIES_FIRST,
                 Case::CancelledParent | Case::Retried | Case::Cleared => TASK_COMMANDS_WORK,
             };
+            // After a second recovery, the old group's tasks may be listed instead.
+            let needs_tasks = matches!(case, Case::Job | Case::ReusedId | Case::Parent);
+            if needs_tasks && operator::has_recovered_twice() && self.is_listed(cluster, case) {
+                continue;
+            }
+
             let check = || async move {
                 let node = cluster.leader_or_any().await;
                 let checked = node.call(|mesh| after_the_merge(case, self.queues(&mesh, case)));
@@ -126,8 +132,20 @@ impl Divergence {
         cluster.permanent().iter().any(|node| disks::contents(node).contains_key(&self.number))
     }
 
+    fn is_listed(&self, cluster: &Cluster, case: Case) -> bool {
+        let name = self.queue_name(case);
+        cluster.permanent().iter().any(|node| {
+            let list = std::fs::read_to_string(node.folder.join("unmerged.jsonl"));
+            list.is_ok_and(|list| list.contains(&name))
+        })
+    }
+
+    fn queue_name(&self, case: Case) -> String {
+        format!("{MERGE_QUEUES}{}-{case:?}", self.number)
+    }
+
     fn queues(&self, mesh: &Mesh, case: Case) -> Queues {
-        let name = format!("{MERGE_QUEUES}{}-{case:?}", self.number);
+        let name = self.queue_name(case);
         Queues {
             tasks: mesh.queue(&name),
             subtasks: mesh.queue(&format!("{name}-subtasks")),
@@ -238,7 +256,8 @@ async fn in_the_old_group(case: Case, queues: Queues) -> Result<(), TaskError> {
         Case::ReusedId => {
             tasks.act(ID, Cancel).await?;
             tasks.clear().await?;
-            tasks.add(NewTask::new("second").id(ID)).await.map(drop)
+            tasks.add(NewTask::new("second").id(ID)).await?;
+            add_subtask(&tasks, &subtasks).await
         }
         Case::Cleared => {
             tasks.act(ID, Cancel).await?;
@@ -284,7 +303,10 @@ async fn after_the_merge(case: Case, queues: Queues) -> Result<(), String> {
         Case::SameId => tasks.len() == 1 || tasks.iter().all(|task| task.body == "old".into()),
         Case::CancelledParent => subtasks.iter().all(|task| task.state.is_finished()),
         Case::Retried => states(&tasks) == [TaskState::Cancelled],
-        Case::ReusedId => matches!(&tasks[..], [task] if task.body == "second".into()),
+        Case::ReusedId => {
+            matches!(&tasks[..], [task] if task.body == "second".into())
+                && states(&subtasks) == [TaskState::Waiting]
+        }
         Case::Cleared => tasks.is_empty(),
     };
     if !is_right {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use knhk_mesh::Mesh;
@@ -137,8 +137,23 @@ fn in_scope(mesh: &Mesh, scope: Scope) -> Mesh {
     if scope == Scope::Region { mesh.region() } else { mesh.clone() }
 }
 
+/// The recoveries of this disaster, by scope. One that was interrupted may have begun a group too.
+static BEGUN_RECOVERIES: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
+
+pub(crate) fn begin_disaster() {
+    for count in &BEGUN_RECOVERIES {
+        count.store(0, Relaxed);
+    }
+}
+
+/// Whether a copy may have missed two recoveries of its group, and so lists its unfinished tasks.
+pub(crate) fn has_recovered_twice() -> bool {
+    BEGUN_RECOVERIES.iter().any(|count| count.load(Relaxed) > 1)
+}
+
 /// Returns whether it has succeeded.
 pub(crate) async fn recover(node: &Node, scope: Scope) -> bool {
+    BEGUN_RECOVERIES[scope as usize].fetch_add(1, Relaxed);
     note!("{node} begins to recover the voters of its {scope:?}");
     let recovered = node.call(|mesh| async move {
         in_scope(&mesh, scope).recover_leaders(None).await.map_err(text)?;
@@ -247,7 +262,7 @@ pub(crate) async fn merge_when_needed(cluster: &Cluster, has_restore: bool) {
             let Some(list) = list_to_merge(node) else { continue };
             let wanted: String = String::from_utf8_lossy(&list)
                 .split_inclusive('\n')
-                .filter(|line| !is_ignored(line, may_have_conflicts))
+                .filter(|line| !is_ignored(line, may_have_conflicts || has_recovered_twice()))
                 .collect();
             if wanted.is_empty() {
                 MERGED_LISTS.lock().push(list);

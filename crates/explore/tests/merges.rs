@@ -131,6 +131,60 @@ async fn steps_and_waits() {
     assert!(listed(old).is_empty());
 }
 
+simulated!(a_task_with_a_reused_id_has_its_steps, 1, steps_of_reused_id);
+async fn steps_of_reused_id() {
+    let cluster = start(2, 8).await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    old.call(|mesh| async move { mesh.queue("q").add(task("agent")).await }).await.unwrap();
+
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    let at_old = old.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        finish_next(&mesh).await?;
+        queue.clear().await?;
+        queue.add(task("agent")).await?;
+        let attempt = queue.take().await?;
+        queue.save_step("agent", attempt.task().fence, "paid", vec![7]).await
+    });
+    at_old.await.unwrap();
+    recover(new).await;
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    let steps = new.call(|mesh| async move { mesh.queue("q").steps("agent").await });
+    assert_eq!(steps.await.unwrap().len(), 1);
+    assert!(listed(old).is_empty());
+}
+
+simulated!(no_task_overtakes_a_listed_one_of_its_key, 1, keys);
+async fn keys() {
+    let cluster = start(2, 8).await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    let at_old = old.call(|mesh| async move {
+        let tasks = vec![
+            task("before").key("a"),
+            task("taken").key("a"),
+            task("behind").key("a"),
+            task("next").after("taken").key("b"),
+            task("last").key("b"),
+            // A key is not the id of the same name.
+            task("free").key("taken"),
+        ];
+        mesh.queue("q").add_all(tasks).await
+    });
+    at_old.await.unwrap();
+
+    recover(new).await;
+    let other = NewTask::new("other").id("taken");
+    new.call(|mesh| async move { mesh.queue("q").add(other).await }).await.unwrap();
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    assert_eq!(ids(new, TaskState::Waiting).await, ["taken", "before", "free"]);
+    assert_eq!(listed(old), ["taken", "behind", "next", "last"]);
+}
+
 simulated!(a_copy_adds_no_task_that_a_newer_backup_lacks, 1, older_than_backup);
 async fn older_than_backup() {
     let cluster = start(2, 8).await;
@@ -138,6 +192,61 @@ async fn older_than_backup() {
     voter.call(|mesh| async move { mesh.queue("q").add(task("cleared")).await }).await.unwrap();
 
     let cut = cluster.lines.impair(&[stale.number], LineFault::Cut);
+    clear_and_restore(voter).await;
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    assert!(ids(voter, TaskState::Waiting).await.is_empty());
+    assert_eq!(listed(stale), ["cleared"]);
+}
+
+simulated!(a_copy_adds_no_subtask_that_a_newer_backup_lacks, 1, subtask_older_than_backup);
+async fn subtask_older_than_backup() {
+    let cluster = start(2, 8).await;
+    let [voter, stale] = [0, 1].map(|number| cluster.node(number));
+    let added = voter.call(|mesh| async move {
+        let parents = mesh.queue("parents");
+        parents.add(task("parent")).await?;
+        let attempt = parents.take().await?;
+        sleep(SECOND).await;
+        let fence = attempt.task().fence;
+        mesh.queue("q").add_subtasks(&parents, "parent", fence, vec![task("cleared")]).await?;
+        attempt.finish("").await
+    });
+    added.await.unwrap();
+
+    let cut = cluster.lines.impair(&[stale.number], LineFault::Cut);
+    clear_and_restore(voter).await;
+    drop(cut);
+    sleep(60 * SECOND).await;
+
+    assert!(ids(voter, TaskState::Waiting).await.is_empty());
+    assert_eq!(listed(stale).len(), 1);
+}
+
+simulated!(a_recovery_after_a_restore_revives_no_task_either, 1, recovery_after_restore);
+async fn recovery_after_restore() {
+    let cluster = start(3, 8).await;
+    let [voter, stale, second] = [0, 1, 2].map(|number| cluster.node(number));
+    voter.call(|mesh| async move { mesh.queue("q").add(task("cleared")).await }).await.unwrap();
+
+    let stale_cut = cluster.lines.impair(&[stale.number], LineFault::Cut);
+    let second_cut = cluster.lines.impair(&[second.number], LineFault::Cut);
+    clear_and_restore(voter).await;
+    drop(second_cut);
+    sleep(60 * SECOND).await;
+
+    let _voter_cut = cluster.lines.impair(&[voter.number], LineFault::Cut);
+    recover(second).await;
+    drop(stale_cut);
+    sleep(60 * SECOND).await;
+
+    assert!(ids(second, TaskState::Waiting).await.is_empty());
+    assert_eq!(listed(stale), ["cleared"]);
+}
+
+/// Runs the next task, clears its queue, and begins a group from a backup of that state.
+async fn clear_and_restore(voter: &'static Node) {
     let path = voter.folder.join("backup");
     let backed_up = voter.call(|mesh| {
         let path = path.clone();
@@ -158,9 +267,4 @@ async fn older_than_backup() {
     voter.until_running().await;
     sleep(10 * SECOND).await;
     recover(voter).await;
-    drop(cut);
-    sleep(60 * SECOND).await;
-
-    assert!(ids(voter, TaskState::Waiting).await.is_empty());
-    assert_eq!(listed(stale), ["cleared"]);
 }

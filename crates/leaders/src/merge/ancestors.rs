@@ -3,8 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use knhk_mesh_table::Table;
-
 use super::sending::{find_in_group, group_knows};
 use crate::client::Client;
 use crate::protocol::changes::{CHANGES_PER_PAGE, ChangesQuery, WorkKind};
@@ -13,6 +11,7 @@ use crate::protocol::merge::MergeTerms;
 use crate::protocol::subtasks::MAX_DEPTH;
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{ClaimError, Name, NodeKey, typed};
+use crate::raft::log_copy::LogCopy;
 
 /// The most pages of the changes of one node that are searched for a clear.
 const MAX_PAGES: usize = 8;
@@ -29,7 +28,7 @@ enum ParentInGroup {
 /// Asks the group about the ancestors of the tasks of one queue, and keeps the answers.
 pub(super) struct Ancestors<'a> {
     client: &'a Client,
-    copy: &'a Table,
+    copy: &'a LogCopy,
     terms: MergeTerms,
     origin: Option<Origin>,
     /// By queue and number in the copy.
@@ -41,7 +40,7 @@ pub(super) struct Ancestors<'a> {
 impl<'a> Ancestors<'a> {
     pub(super) const fn new(
         client: &'a Client,
-        copy: &'a Table,
+        copy: &'a LogCopy,
         terms: MergeTerms,
         origin: Option<Origin>,
     ) -> Self {
@@ -56,26 +55,34 @@ impl<'a> Ancestors<'a> {
             let child = ancestor.as_deref().unwrap_or(task);
             let Some(parent) = child.spec.parent() else { break };
             let queue = Name { region: name.region.clone(), text: parent.queue };
-            let own = self.copy.tasks.queue(&queue).and_then(|it| it.find(&parent.id));
+            let own = self.copy.table.tasks.queue(&queue).and_then(|it| it.find(&parent.id));
             let Some(own) = own.filter(|own| own.details.added_ms == parent.added_ms) else {
                 break;
             };
 
             // A task that is done lets its subtasks run. Any other end cancels them.
             let is_done = own.state() == TaskState::Done;
-            match self.parent_in_group(&queue, &own).await? {
-                ParentInGroup::Gone => return Ok(false),
-                ParentInGroup::Has(TaskState::Done) => return Ok(is_done),
-                ParentInGroup::Has(state) => return Ok(!state.is_finished()),
+            let parent_allows = match self.parent_in_group(&queue, &own).await? {
+                ParentInGroup::Gone => false,
+                ParentInGroup::Has(TaskState::Done) => is_done,
+                ParentInGroup::Has(state) => !state.is_finished(),
                 ParentInGroup::NeverHad if own.state().is_finished() => {
-                    return Ok(is_done || child.state().is_finished());
+                    is_done || child.state().is_finished()
                 }
-                ParentInGroup::NeverHad => (name, ancestor) = (queue, Some(own)),
+                ParentInGroup::NeverHad => {
+                    (name, ancestor) = (queue, Some(own));
+                    continue;
+                }
+            };
+            if !parent_allows {
+                return Ok(false);
             }
+            break;
         }
 
-        let root = ancestor.as_deref().unwrap_or(task);
-        Ok(!self.may_have_cleared(&name, root).await?)
+        // A subtask can be cleared without its parent, so this applies to it too.
+        let topmost = ancestor.as_deref().unwrap_or(task);
+        Ok(!self.may_have_cleared(&name, topmost).await?)
     }
 
     async fn parent_in_group(
@@ -89,7 +96,7 @@ impl<'a> Ancestors<'a> {
         }
 
         // In this order, a task that another copy adds meanwhile does not look cleared.
-        let creation = self.copy.tasks.creation_event(name, own);
+        let creation = self.copy.table.tasks.creation_event(name, own);
         let has_had = group_knows(self.client, &name.region, creation, self.terms).await?;
         let found = match find_in_group(self.client, name, &own.spec.id).await? {
             Some(theirs) if theirs.details.added_ms == own.details.added_ms => {
@@ -107,8 +114,10 @@ impl<'a> Ancestors<'a> {
         let Some(origin) = self.origin else { return Ok(false) };
         let added_ms = task.details.added_ms;
 
-        // The group began with a backup that is newer than the task, and yet lacks it.
-        if origin.source.is_none() && origin.as_of_ms > 0 && added_ms <= origin.as_of_ms {
+        // The group began with something that is newer than the task, and yet lacks it. A backup
+        // has no events, and the log of another group may stem from a backup.
+        let has_events = origin.source.is_some_and(|it| it.group == self.copy.position.group);
+        if !has_events && origin.as_of_ms > 0 && added_ms <= origin.as_of_ms {
             return Ok(true);
         }
 

@@ -1,9 +1,9 @@
 //! Merges one queue of a diverged copy, in the order of its tasks (ADR 0114).
 //!
 //! The group decides about each task alone. So the sender holds back an unfinished task whose
-//! dependency has not got there, because it would run at once. `ancestors.rs` does the same for
-//! parents. A task that is held back is sent without [`MergeTerms::adds_unfinished`], and is left
-//! unless the group knows it.
+//! dependency has not got there, or an earlier task of its key, because it would run at once.
+//! `ancestors.rs` does the same for parents. A task that is held back is sent without
+//! [`MergeTerms::adds_unfinished`], and is left unless the group knows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,31 +20,39 @@ use crate::protocol::copies::Origin;
 use crate::protocol::merge::{MergeItem, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::{Task, TaskQuery, TaskState};
 use crate::protocol::{ClaimError, Name, typed};
+use crate::raft::log_copy::LogCopy;
+
+/// Removes the tasks from the group's queue `name` that `copy` has cleared.
+pub(super) async fn merge_cleared(
+    client: &Client,
+    copy: &Table,
+    name: &Name,
+    terms: MergeTerms,
+) -> Result<(), ClaimError> {
+    let cleared = Vec::from_iter(compare(client, name, copy).await?.cleared_items());
+    merge_leaving(client, name, cleared, terms).await?;
+    Ok(())
+}
 
 /// Merges the tasks of the queue `name` that have `depth` ancestors, and returns those that are
 /// left. `origin` is that of the group, if it has replaced the copy's.
 pub(super) async fn merge_level(
     client: &Client,
-    copy: &Table,
+    copy: &LogCopy,
     name: &Name,
     depth: u8,
     terms: MergeTerms,
     origin: Option<Origin>,
 ) -> Result<Items, ClaimError> {
-    // An id that the copy has cleared is free for the task that has it now.
-    let mut difference = compare(client, name, copy).await?;
-    let cleared = Vec::from_iter(difference.cleared_items());
-    if !cleared.is_empty() {
-        merge_leaving(client, name, cleared, terms).await?;
-        difference = compare(client, name, copy).await?;
-    }
-
+    let difference = compare(client, name, &copy.table).await?;
     let mut ancestors = Ancestors::new(client, copy, terms, origin);
     let mut sender = Sender::new(client, name, terms);
     for mut item in difference.numbered_task_items() {
         let is_new = matches!(item, MergeItem::NumberedTask { .. });
         let Some(task) = item.task_mut() else { continue };
         if task.spec.depth() != depth {
+            // It has been listed, or is sent after this level.
+            sender.note_uncertain(task, key_needed_by(task));
             continue;
         }
 
@@ -53,10 +61,12 @@ pub(super) async fn merge_level(
         } else if task.state().is_finished() && !name.is_for_steps() {
             true
         } else {
-            ancestors.allow(name, task).await? && sender.has_dependencies(task).await?
+            ancestors.allow(name, task).await?
+                && sender.has_dependencies(task).await?
+                && sender.has_earlier_of_key(task).await?
         };
 
-        copy.tasks.contents().attach_to(&name.region, task);
+        copy.table.tasks.contents().attach_to(&name.region, task);
         sender.push(item, may_add).await?;
     }
 
@@ -84,9 +94,26 @@ async fn compare<'a>(
     }
 }
 
+/// A name by which a task waits for earlier ones.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Awaited {
+    /// An id or a batch.
+    Dependency(String),
+    Key(String),
+}
+
 /// The names by which other tasks can depend on `task`.
-fn names_of(task: &Task) -> impl Iterator<Item = String> {
-    task.batch().into_iter().chain([task.spec.id.as_str()]).map(String::from)
+fn names_of(task: &Task) -> impl Iterator<Item = Awaited> {
+    let names = task.batch().into_iter().chain([task.spec.id.as_str()]);
+    names.map(|name| Awaited::Dependency(name.into()))
+}
+
+/// The key of `task`, unless it is finished.
+fn key_needed_by(task: &Task) -> Option<Awaited> {
+    if task.state().is_finished() {
+        return None;
+    }
+    task.spec.key().map(Awaited::Key)
 }
 
 /// Sends the tasks of one queue, many at a time, and knows which of them have arrived.
@@ -96,12 +123,12 @@ struct Sender<'a> {
     /// Those of the pending items.
     terms: MergeTerms,
     pending: Vec<MergeItem>,
-    /// The ids and batches of the pending items.
-    pending_names: BTreeSet<String>,
-    /// By id and by batch: the ids and bodies of the tasks that the group has not taken over.
-    uncertain: BTreeMap<String, Vec<(String, Fingerprint)>>,
-    /// The ids and batches of which the group lacks a task.
-    missing: BTreeSet<String>,
+    /// The ids and batches of the pending items, and the keys of those that are held back.
+    pending_names: BTreeSet<Awaited>,
+    /// The ids and bodies of the tasks that the group has not taken over.
+    uncertain: BTreeMap<Awaited, Vec<(String, Fingerprint)>>,
+    /// The names of which the group lacks a task.
+    missing: BTreeSet<Awaited>,
     left: Items,
 }
 
@@ -126,6 +153,10 @@ impl<'a> Sender<'a> {
 
         self.terms.adds_unfinished = may_add;
         self.pending_names.extend(item.task().into_iter().flat_map(names_of));
+        // The other tasks of a key travel together, because a conversation can be long.
+        if !may_add {
+            self.pending_names.extend(item.task().and_then(key_needed_by));
+        }
         self.pending.push(item);
         Ok(())
     }
@@ -140,13 +171,13 @@ impl<'a> Sender<'a> {
             // The group may have cleared a task that it knows. That is harmless if it was done.
             let is_certain = *outcome == MergeOutcome::Merged
                 || (*outcome == MergeOutcome::Known && task.state() == TaskState::Done);
-            if is_certain {
-                continue;
+            if !is_certain {
+                self.note_uncertain(task, names_of(task));
             }
 
-            for name in names_of(task) {
-                let of_name = self.uncertain.entry(name).or_default();
-                of_name.push((task.spec.id.clone(), task.spec.body.fingerprint()));
+            // Any end of a task frees its key, so one that the group has cleared is harmless.
+            if outcome.is_left() {
+                self.note_uncertain(task, key_needed_by(task));
             }
         }
 
@@ -154,22 +185,42 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    /// Whether the group has all tasks for which `task` waits in the copy.
+    fn note_uncertain(&mut self, task: &Task, names: impl IntoIterator<Item = Awaited>) {
+        for name in names {
+            let of_name = self.uncertain.entry(name).or_default();
+            of_name.push((task.spec.id.clone(), task.spec.body.fingerprint()));
+        }
+    }
+
+    /// Whether the group has all tasks on which `task` depends in the copy.
     async fn has_dependencies(&mut self, task: &Task) -> Result<bool, ClaimError> {
         for name in task.spec.after.iter().chain(&task.details.after_batches) {
-            if self.pending_names.contains(name) {
-                self.flush().await?;
+            if !self.has_all(Awaited::Dependency(name.clone())).await? {
+                return Ok(false);
             }
+        }
+        Ok(true)
+    }
 
-            for (id, body) in self.uncertain.remove(name).unwrap_or_default() {
-                let found = find_in_group(self.client, self.name, &id).await?;
-                if found.is_none_or(|theirs| theirs.spec.body.fingerprint() != body) {
-                    self.missing.insert(name.clone());
-                    break;
-                }
-            }
+    /// Whether the group has all unfinished tasks that precede `task` in its key.
+    async fn has_earlier_of_key(&mut self, task: &Task) -> Result<bool, ClaimError> {
+        let Some(key) = key_needed_by(task) else { return Ok(true) };
+        self.has_all(key).await
+    }
 
-            if self.missing.contains(name) {
+    /// Whether the group has all tasks with this name that have been pushed or noted.
+    async fn has_all(&mut self, name: Awaited) -> Result<bool, ClaimError> {
+        if self.missing.contains(&name) {
+            return Ok(false);
+        }
+        if self.pending_names.contains(&name) {
+            self.flush().await?;
+        }
+
+        for (id, body) in self.uncertain.remove(&name).unwrap_or_default() {
+            let found = find_in_group(self.client, self.name, &id).await?;
+            if found.is_none_or(|theirs| theirs.spec.body.fingerprint() != body) {
+                self.missing.insert(name);
                 return Ok(false);
             }
         }

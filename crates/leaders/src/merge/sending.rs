@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use knhk_mesh_table::{Queue, Table};
 
-use super::queue::merge_level;
+use super::queue::{merge_cleared, merge_level};
 use super::unmerged::{Items, Record, failure_items, of_claims, settings_items};
 use crate::client::Client;
 use crate::dropped::Dropped;
@@ -16,6 +16,7 @@ use crate::protocol::copies::Origin;
 use crate::protocol::merge::{EventId, Merge, MergeItem, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{ClaimError, Holder, Name, Outcome, PAGE, typed};
+use crate::raft::log_copy::LogCopy;
 
 /// How often one request is sent while the voters do not answer, and the pause between.
 const TRIES: u32 = 5;
@@ -154,15 +155,16 @@ pub(super) async fn find_in_group(
     Ok(client.task_query(name, query).await?.pop())
 }
 
-/// Merges what `copy` has of `region`, and returns what is left; `None` if the copy has not
+/// Merges what `log` has of `region`, and returns what is left; `None` if the copy has not
 /// diverged. Fences and claims come first, because the group goes on granting them.
 pub(crate) async fn merge_table(
     client: &Client,
     region: &str,
-    copy: &Table,
+    log: &LogCopy,
     terms: MergeTerms,
     origin: Option<Origin>,
 ) -> Result<Option<Items>, ClaimError> {
+    let copy = &log.table;
     if group_knows(client, region, copy.head(), terms).await? {
         return Ok(None);
     }
@@ -185,11 +187,18 @@ pub(crate) async fn merge_table(
     let settings = settings_items(copy.settings_of(region));
     merge_items(client, &claims, &settings, terms).await?;
 
+    // An id that the copy has cleared is free for the task that has it now. That has to hold before
+    // the subtasks and steps of this task arrive, which may be in any queue.
+    let mut queues = client.queue_names(region).await?;
+    queues.extend(copy.tasks.names_in(region).cloned());
+    for name in &queues {
+        merge_cleared(client, copy, name, terms).await?;
+    }
+
     // A parent that came before its subtasks and steps would be ready, and run them again.
-    let mut levels = levels_of(copy, region);
-    levels.extend(client.queue_names(region).await?.into_iter().map(|name| (0, name)));
+    let levels = levels_of(copy, region);
     for (depth, name) in levels.iter().rev() {
-        left.extend(merge_level(client, copy, name, *depth, terms, origin).await?);
+        left.extend(merge_level(client, log, name, *depth, terms, origin).await?);
     }
 
     // A queue has a count of forgotten tasks only once it has tasks.

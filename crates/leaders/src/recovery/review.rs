@@ -87,7 +87,7 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
                 regions.insert(region.clone());
                 continue;
             }
-            match merge_table(client, region, &copy.table, terms, origin).await {
+            match merge_table(client, region, copy, terms, origin).await {
                 Ok(Some(some)) => {
                     let unmerged = some.len();
                     tracing::warn!(target: "knhk_mesh", unmerged, "a diverged log was merged");
