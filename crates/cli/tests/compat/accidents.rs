@@ -220,7 +220,9 @@ fn the_list_of_unmerged_work_stays_a_problem() {
         let before = unmerged(&old);
         let ray = old.up("ray", None);
         await_unmerged_problem(&ray);
-        assert_eq!(find(&before, "id", "unfinished")["body"], "unfinished");
+        // Up to 0.1.6, a task was listed without a conflict.
+        let id = &find(&before, "body", "unfinished")["id"];
+        assert!(id == "unfinished" || id == "taken", "{before}");
         assert_eq!(unmerged(&old), before);
     }
 }

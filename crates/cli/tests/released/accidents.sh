@@ -75,7 +75,8 @@ at pia set note/pia "only at pia"
 at pia down || true
 wait "${pid[pia]}" || true
 
-# sue recovers the leaders without what ray did last. ray is killed when it has listed that.
+# sue recovers the leaders without what ray did last, and gives the id `taken` to another task. ray
+# is killed when it has listed that conflict.
 start ray 3107 up
 start sue 3108 join "$(at ray invite --admin)"
 at ray task add jobs short --id shared --timeout 1m
@@ -85,9 +86,11 @@ long 3 | at ray task add jobs - --id finished
 at ray work jobs --until-empty -- cat
 at ray claim deploy --wait -- true
 at ray task add jobs unfinished --id unfinished
+at ray task add jobs unfinished --id taken
 stop ray
 start sue 3108 up
 at sue leaders recover --yes --timeout 1m
+at sue task add jobs other --id taken --timeout 1m
 start ray 3107 up
 until [ -e ray/unmerged.jsonl ]; do kill -0 "${pid[ray]}"; done
 crash ray

@@ -89,7 +89,8 @@ stop xia
 crash una
 stop val
 
-# zoe recovers the voters without a task of yan, whose body and checkpoint go to yan/unmerged.
+# zoe recovers the voters without a task of yan. yan is retired, so it cannot merge that task, whose
+# body and checkpoint go to yan/unmerged.
 start yan 3107 up
 start zoe 3108 join "$(at yan invite --admin)"
 at yan task add other short --timeout 1m
@@ -100,9 +101,10 @@ attempt yan jobs unfinished "$(long 6)" '"action":"release"'
 stop yan
 start zoe 3108 up
 at zoe leaders recover --yes --timeout 1m
-start yan 3107 up
-await test -e yan/unmerged.jsonl
-stop yan
+at zoe retire yan
+# A retired node exits with 8.
+mesh up --name yan --bind 127.0.0.1:3107 --data-dir yan || [ $? = 8 ]
+test -e yan/unmerged.jsonl
 stop zoe
 
 # The secrets of a fleet that has not started yet.
