@@ -122,7 +122,8 @@ async fn merge_backup(
     Ok(Default::default())
 }
 
-/// Merges the backup. A restore is a deliberate act, so it adds unfinished tasks.
+/// Merges the backup. It is newer than what the group began with, so its unfinished tasks are
+/// added. It has no events by which `merge/queue.rs` could hold one back.
 async fn merge_saved(
     client: &Client,
     region: &str,

@@ -22,8 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 const ALONE: &str = "warning: this node reached no other copy, so its own may be old. If it is \
                      only offline, the others continue, and both sides may run the same tasks and \
-                     claims until they meet. Finished work is merged then, but unfinished tasks of \
-                     the others have to be added back\n";
+                     claims until they meet. Their results and unfinished tasks are merged then, \
+                     and conflicts are listed in unmerged.jsonl\n";
 
 pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Result<(), Failure> {
     at.connection.timeout.get_or_insert(TIMEOUT);
