@@ -1,5 +1,6 @@
 //! Two always-on machines and a laptop are three voters, and outlive the loss of any one.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh::Mesh;
@@ -242,6 +243,70 @@ async fn restart_while_asleep() {
     drop(cut);
     cluster.node(LAPTOP).machine.wake();
     assert_commits_resume(cluster).await;
+}
+
+simulated!(a_sleeping_learner_gets_no_seat_from_a_voter_whose_disk_went_back, 2, disk_goes_back);
+async fn disk_goes_back() {
+    let cluster = start().await;
+    let [first, second, laptop] = [0, 1, LAPTOP].map(|number| cluster.node(number));
+
+    let cut = cluster.lines.impair(&[LAPTOP], LineFault::Cut);
+    sleep(10 * SECOND).await;
+    let down = first.keep_down();
+    first.stop().await;
+    drop(cut);
+    sleep(30 * SECOND).await;
+    assert_eq!(voters(cluster, 1).await, [1]);
+
+    // Only the laptop keeps this task.
+    let snapshot = second.machine.snapshot().unwrap();
+    let task = NewTask::new("").id("acknowledged");
+    second.call(|mesh| async move { mesh.queue("job").add(task).await }).await.unwrap();
+    laptop.machine.sleep();
+    let cut = cluster.lines.impair(&[LAPTOP], LineFault::Cut);
+    second.kill();
+    second.machine.roll_back(&snapshot).unwrap();
+
+    drop(down);
+    sleep(60 * SECOND).await;
+    assert_eq!(voters(cluster, 1).await, [1]);
+    commit(first).await.unwrap();
+
+    drop(cut);
+    laptop.machine.wake();
+    sleep(60 * SECOND).await;
+    assert_eq!(voters(cluster, 1).await, [0, 1, LAPTOP]);
+    first.call(|mesh| async move { mesh.queue("job").get("acknowledged").await }).await.unwrap();
+}
+
+simulated!(a_leader_that_stops_is_followed_by_the_other_always_on_voter, 4, leader_stops);
+async fn leader_stops() {
+    let cluster = start().await;
+    for number in [0, 1] {
+        let down = cluster.node(number).keep_down();
+        cluster.node(number).stop().await;
+
+        // A laptop that had won would still lead now.
+        sleep(SECOND / 2).await;
+        assert_eq!(leader(cluster).await, 1 - number);
+        drop(down);
+        sleep(10 * SECOND).await;
+    }
+}
+
+simulated!(the_third_voter_gets_its_seat_at_the_end_of_a_rolling_upgrade, 1, rolling_upgrade);
+async fn rolling_upgrade() {
+    let layout = Layout { has_two_always_on: true, protocol: 7, ..Layout::of(3) };
+    let cluster = Cluster::start(layout).await;
+    sleep(10 * SECOND).await;
+
+    for node in cluster.members() {
+        assert_eq!(voters(cluster, 0).await.len(), 1);
+        node.is_outdated.store(false, Relaxed);
+        node.stop().await;
+        sleep(30 * SECOND).await;
+    }
+    assert_eq!(voters(cluster, 0).await, [0, 1, LAPTOP]);
 }
 
 simulated!(the_seat_of_a_lost_laptop_goes_to_the_next_member, 1, laptop_is_replaced);

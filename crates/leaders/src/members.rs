@@ -63,6 +63,12 @@ pub fn may_displace(node: &Node, group: &GroupId, key: NodeKey) -> bool {
     pass.terms().inviter && (pass.inviter().is_none() || node.is_admin(&id))
 }
 
+/// Whether two always-on members get a third voter. A leader of release 0.1.6 would shrink such a
+/// group to one voter again.
+pub const fn allows_third_voter(node: &Node) -> bool {
+    node.mesh_version() >= 8
+}
+
 /// What to call a node: see `Mesh::names`.
 pub fn label(node: &Node, key: NodeKey) -> String {
     let id = NodeId(key);

@@ -39,6 +39,10 @@ pub(crate) struct Candidate {
     pub(crate) may_displace: bool,
     /// Whether it may keep a copy as a learner.
     pub(crate) may_learn: bool,
+    /// Whether it may get a new seat beside two always-on members.
+    pub(crate) may_become_third: bool,
+    /// Whether its log is known to have no entries that the leader has lost (ADR 0114).
+    pub(crate) is_compared: bool,
     pub(crate) relayed: Relayed,
     /// Its id, if it is a voter.
     pub(crate) seat: Option<VoterId>,
@@ -57,6 +61,13 @@ impl Candidate {
     /// Whether it can be expected to vote now.
     pub(crate) fn is_awake(&self) -> bool {
         self.state <= State::Unknown
+    }
+
+    /// Whether it can have a seat while it is absent. Only an invitation compares a log, and Raft
+    /// would overwrite the entries of a learner that the leader has lost.
+    fn can_vote_uninvited(&self) -> bool {
+        let has_usable_log = self.seat.is_some() || (self.learner.is_some() && self.is_compared);
+        has_usable_log && self.state != State::Gone
     }
 }
 
@@ -146,6 +157,7 @@ fn fill_third_seat<'a>(
     }
 
     let mut others: Vec<_> = all.iter().filter(|it| !it.is_always_on && !it.is_diskless).collect();
+    others.retain(|other| other.seat.is_some() || other.may_become_third);
     if always_on.len() > 2 {
         // The restart of one of three must not copy the log to a laptop.
         others.retain(|other| other.seat.is_some() && other.state <= worst);
@@ -153,7 +165,7 @@ fn fill_third_seat<'a>(
         others.retain(|other| other.state <= worst);
     } else if second.state <= worst {
         // One that has a log can catch up from either of the two when it returns.
-        others.retain(|other| other.seat.or(other.learner).is_some() && other.state != State::Gone);
+        others.retain(|other| other.can_vote_uninvited());
     } else {
         return None;
     }
@@ -231,7 +243,8 @@ mod tests {
     /// and O an always-on member. U, Q, A, S and G are the states other than `Here`. The result is
     /// empty if nothing can change. P and M mark members that are partly or mostly relayed, and D
     /// one without a disk. A question mark stands for one that does not say whether it has a disk,
-    /// N for one that is no admin, and L for a learner.
+    /// N for one that is no admin, and L for a learner. X marks a log that was not compared, and V
+    /// a member of a mesh at protocol version 7.
     fn chosen(candidates: &str, max: usize) -> Vec<u8> {
         use State::{Away, Gone, Here, Quiet, Stopping, Unknown};
         let states = [('U', Unknown), ('Q', Quiet), ('A', Away), ('S', Stopping), ('G', Gone)];
@@ -246,6 +259,8 @@ mod tests {
             is_founder: text.contains('F'),
             may_displace: !text.contains('N'),
             may_learn: true,
+            may_become_third: !text.contains('V'),
+            is_compared: !text.contains('X'),
             relayed: match text {
                 _ if text.contains('M') => Relayed::Mostly,
                 _ if text.contains('P') => Relayed::Partly,
@@ -365,6 +380,21 @@ mod tests {
         assert_eq!(chosen("a1OS* a1OA* a1F*", 3), [0; 0]);
         assert_eq!(chosen("a1O* a1OA* a1* a1O", 3), [0, 3, 2]);
         assert_eq!(chosen("a1* a1ON* a1OG* a1", 3), [1]);
+    }
+
+    #[test]
+    fn an_absent_learner_gets_the_third_seat_only_if_its_log_was_compared() {
+        assert_eq!(chosen("a1O* a1OL a1ALX", 3), [0]);
+        assert_eq!(chosen("a1O* a1OLX a1AL", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1OL a1LX", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1O* a1O* a1AX*", 3), [0, 1, 2]);
+    }
+
+    #[test]
+    fn nobody_gets_or_loses_the_third_seat_at_protocol_version_7() {
+        assert_eq!(chosen("a1OV* a1OV a1V", 3), [0]);
+        assert_eq!(chosen("a1OV* a1OVL a1AVL", 3), [0]);
+        assert_eq!(chosen("a1OV* a1OV* a1V*", 3), [0, 1, 2]);
     }
 
     #[test]

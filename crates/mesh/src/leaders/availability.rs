@@ -4,7 +4,7 @@
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::membership::Relayed;
 use knhk_mesh_core::node::Node;
-use knhk_mesh_leaders::members::{is_gone, label, may_displace};
+use knhk_mesh_leaders::members::{allows_third_voter, is_gone, label, may_displace};
 use knhk_mesh_leaders::protocol::{Announcement, NodeKey};
 use knhk_mesh_node::members::{Presence, labels, members, presence};
 use knhk_mesh_node::node_task::NodeView;
@@ -20,6 +20,8 @@ pub(super) struct Availability {
     region: Option<String>,
     /// Whether the configuration asks for a single voter.
     wants_one_voter: bool,
+    /// Whether the protocol version of the mesh gives two always-on members a third voter.
+    allows_third_voter: bool,
     voters: Vec<Member>,
     /// The other members of the scope that may vote and have a disk.
     spares: Vec<Member>,
@@ -101,7 +103,8 @@ impl Availability {
         spares.sort_by(|a, b| (a.state, &a.name).cmp(&(b.state, &b.name)));
 
         let wants_one_voter = region.is_some() && region_voters == 1;
-        Availability { region, wants_one_voter, voters, spares, cannot_vote }
+        let allows_third_voter = allows_third_voter(node);
+        Availability { region, wants_one_voter, allows_third_voter, voters, spares, cannot_vote }
     }
 
     /// The voters that the group cannot do without now. Those are all if it lacks a majority.
@@ -167,8 +170,28 @@ impl Availability {
         }
 
         let mut able = Vec::from_iter([only].into_iter().chain(&self.spares));
-        able.retain(|member| member.has_disk);
+        let mut steps = Vec::new();
+        if !only.has_disk {
+            if only.is_always_on {
+                // It keeps its vote against members that may sleep, and shares it only with a disk.
+                steps.push("give it a data folder".into());
+            } else {
+                able.remove(0);
+            }
+        }
 
+        let always_on = able.iter().filter(|member| member.is_always_on).count();
+        let needs_third_voter = self.prefers_always_on() && always_on < ENOUGH_VOTERS;
+        if needs_third_voter && !self.allows_third_voter {
+            steps.push("upgrade all members".into());
+        }
+
+        steps.push(self.missing_members(able, only));
+        steps.join(", then ")
+    }
+
+    /// The machines to add or to start, if the `able` members can vote in a group of three.
+    fn missing_members(&self, able: Vec<&Member>, only: &Member) -> String {
         // One always-on member votes alone, so that all others may sleep.
         let always_on = able.iter().filter(|member| member.is_always_on).count();
         let prefers_always_on = self.prefers_always_on();
@@ -192,13 +215,12 @@ impl Availability {
 
     /// Whether an always-on member has the votes, or will get them.
     fn prefers_always_on(&self) -> bool {
-        let is_always_on = |member: &&Member| member.is_always_on && member.has_disk;
-        if self.voters.iter().filter(is_always_on).count() >= self.majority() {
+        if self.voters.iter().filter(|voter| voter.is_always_on).count() >= self.majority() {
             return true;
         }
 
-        let all = self.voters.iter().chain(&self.spares);
-        all.filter(is_always_on).any(|member| member.may_displace)
+        let mut all = self.voters.iter().chain(&self.spares);
+        all.any(|member| member.is_always_on && member.has_disk && member.may_displace)
     }
 
     /// What a group that can spare a voter still depends on.
@@ -304,6 +326,7 @@ mod tests {
         let mut group = Availability {
             region: None,
             wants_one_voter: false,
+            allows_third_voter: true,
             voters: Vec::new(),
             spares: Vec::new(),
             cannot_vote: Vec::new(),
@@ -347,6 +370,8 @@ mod tests {
             ("aO* bO", "add one more machine"),
             ("aO* bO cA", "start c"),
             ("aO* b c dOA", "start d"),
+            ("aOD* b c", "give it a data folder, then add a second machine with `--always-on`"),
+            ("aOD* bOA c", "give it a data folder, then start b"),
             ("a* bO", "add one more machine; b is always on, but takes over only as an admin"),
         ];
         let risk = "tasks and claims stop while a is offline, because it is the only voter";
@@ -395,6 +420,19 @@ mod tests {
             let group = group(members);
             assert_eq!(group.in_words(), format!("tasks and claims {rest}"), "{members}");
             assert_eq!(group.single_points_of_failure().concat(), needed, "{members}");
+        }
+    }
+
+    #[test]
+    fn a_third_voter_beside_two_always_on_members_needs_the_upgrade() {
+        let cases = [
+            ("aO* bO cA", "upgrade all members, then start c"),
+            ("aO* bO cOA", "start c"),
+            ("a* b cA", "start c"),
+        ];
+        for (members, remedy) in cases {
+            let line = Availability { allows_third_voter: false, ..group(members) }.in_words();
+            assert!(line.ends_with(&format!("To end that, {remedy}")), "{members}: {line}");
         }
     }
 

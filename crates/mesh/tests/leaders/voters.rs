@@ -340,3 +340,20 @@ async fn the_second_always_on_member_needs_no_admin_and_votes_alone_after_the_fi
     first.leave().await;
     eventually(|| async { voters() == [second.node_id()] }).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_data_folder_is_ready_while_the_third_voter_is_offline() {
+    let net = Network::in_memory(1);
+    let folder = TempDir::new().unwrap();
+    let first = machine(&net, &folder, 0, true).found().join().await.unwrap();
+    let _second = invited(machine(&net, &folder, 1, true), &first).await;
+    let laptop = invited(machine(&net, &folder, 2, false), &first).await;
+    let voters = || first.leaders().remove(0).voters;
+    eventually(|| async { voters().len() == 3 }).await;
+    laptop.close().await;
+
+    let diskless = invited(over(&net, 3), &first).await;
+    sleep(seconds(15)).await;
+    assert!(voters().contains(&laptop.node_id()));
+    assert!(diskless.health().await.unwrap().initial_sync().is_none());
+}

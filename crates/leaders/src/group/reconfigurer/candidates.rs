@@ -9,7 +9,7 @@ use knhk_mesh_node::node_task::NodeView;
 
 use super::REPLACE_AFTER;
 use crate::group::choice::{Candidate, State};
-use crate::members::{has_stopped, is_gone, may_displace, reaches};
+use crate::members::{allows_third_voter, has_stopped, is_gone, may_displace, reaches};
 use crate::protocol::{NodeKey, VoterId};
 use crate::raft::voter::Voter;
 
@@ -47,6 +47,8 @@ pub(super) fn candidates(
                 is_founder,
                 may_displace: may_displace(node, group, key),
                 may_learn: !node.is_ephemeral(&NodeId(key)),
+                may_become_third: allows_third_voter(node),
+                is_compared: voter.comparison.allows(key),
                 relayed,
                 seat,
                 learner: learners.get(&key).copied(),

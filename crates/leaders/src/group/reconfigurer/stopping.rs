@@ -6,7 +6,7 @@ use super::seats::{Occasion, choose_voters};
 use super::{ChangeError, Reconfigurer};
 use crate::group::choice::{Candidate, State};
 use crate::group::regions::defer_other_regions;
-use crate::protocol::{NodeKey, StopOutcome};
+use crate::protocol::{NodeKey, StopOutcome, VoterId};
 use crate::raft::voter::{Voter, has_entry};
 
 impl Reconfigurer {
@@ -40,7 +40,7 @@ impl Reconfigurer {
         let keeps_majority = 2 * absent.len() < seats.len();
 
         if !voter.is_voter() || (keeps_majority && node == voter.context.me) {
-            resign(voter, &absent, None).await;
+            resign(voter, &absent, always_on_successor(voter, &candidates)).await;
         } else if keeps_majority {
             // In a rolling restart, the majority may now depend on a voter that has just returned.
             until_majority_without(voter, &absent).await;
@@ -71,6 +71,33 @@ fn mark_as_stopping(candidates: &mut Vec<Candidate>, node: NodeKey, for_good: bo
     if has_linked_spare {
         candidates.retain(|candidate| candidate.state != State::Unknown);
     }
+}
+
+/// The voter that should win the election, if a standby voter could win it otherwise. That one
+/// would have to transfer the leadership again, and its backoff can delay this for minutes.
+fn always_on_successor(voter: &Voter, candidates: &[Candidate]) -> Option<VoterId> {
+    // The seats may have changed since the candidates were listed.
+    let seats = voter.seats();
+    let mut always_on = Vec::new();
+    for (&id, &node) in &seats {
+        if let Some(candidate) = candidates.iter().find(|it| it.node == node && it.is_always_on) {
+            always_on.push((id, candidate));
+        }
+    }
+
+    let has_standby = always_on.len() < seats.len() && 2 * always_on.len() > seats.len();
+    if !has_standby {
+        return None;
+    }
+
+    // The voter with the greatest id wins without a higher term.
+    for (id, candidate) in always_on.into_iter().rev() {
+        let lags = voter.learners.lagging_voters.lock().contains(&id);
+        if id != voter.log.owner.id && candidate.is_awake() && voter.answers(id) && !lags {
+            return Some(id);
+        }
+    }
+    None
 }
 
 /// Waits a moment until a majority has the whole log without the voters at `absent`.
