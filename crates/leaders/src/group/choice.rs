@@ -124,7 +124,12 @@ fn plan_with(
         return Some(three);
     }
 
-    if voters.len() == 1 {
+    if let [only] = voters[..] {
+        // A successor would not know that the log of a learner has yet to be compared.
+        let owes_comparison = all.iter().any(|it| it.learner.is_some() && !it.is_compared);
+        if owes_comparison && required.always_on && only.is_awake() && may_vote(&only) {
+            return Some(vec![only]);
+        }
         return Some(chosen);
     }
     if pool.len() == 2
@@ -388,6 +393,9 @@ mod tests {
         assert_eq!(chosen("a1O* a1OLX a1AL", 3), [0, 1, 2]);
         assert_eq!(chosen("a1O* a1OL a1LX", 3), [0, 1, 2]);
         assert_eq!(chosen("a1O* a1O* a1AX*", 3), [0, 1, 2]);
+
+        assert_eq!(chosen("a1O* a1OFL a1ALX", 3), [0]);
+        assert_eq!(chosen("a1OS* a1OFL a1ALX", 3), [1]);
     }
 
     #[test]
