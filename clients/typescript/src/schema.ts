@@ -113,6 +113,11 @@ export interface components {
         Content: number | components["schemas"]["Data"] | components["schemas"]["Data"][];
         /** @description The machines that store the claims and tasks of the mesh or of a region. */
         Copies: {
+            /**
+             * @description One line for people: whether one machine can stop the group, and what would end that.
+             * @default
+             */
+            availability: string;
             /** @description The names of the other voters and learners. */
             behind: string[];
             /**
@@ -124,6 +129,12 @@ export interface components {
             recovery: components["schemas"]["Recovery"] | null;
             /** @description The region; null for the mesh. */
             region: string | null;
+            /**
+             * @description The names of the voters whose loss would stop the group now: none if it can spare any one,
+             *     and all if the node reaches no majority.
+             * @default []
+             */
+            single_points_of_failure: string[];
             /**
              * @description Why there is only one copy although another member may keep a second, or why the copies are
              *     not confirmed or compared.
