@@ -2,6 +2,7 @@
 //! merge that added such a task would revive work, so it leaves the task to a person.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::sending::{find_in_group, group_knows};
 use crate::client::Client;
@@ -53,12 +54,7 @@ impl<'a> Ancestors<'a> {
         let mut ancestor = None;
         for _ in 0..=MAX_DEPTH {
             let child = ancestor.as_deref().unwrap_or(task);
-            let Some(parent) = child.spec.parent() else { break };
-            let queue = Name { region: name.region.clone(), text: parent.queue };
-            let own = self.copy.table.tasks.queue(&queue).and_then(|it| it.find(&parent.id));
-            let Some(own) = own.filter(|own| own.details.added_ms == parent.added_ms) else {
-                break;
-            };
+            let Some((queue, own)) = self.parent_in_copy(&name, child) else { break };
 
             // A task that is done lets its subtasks run. Any other end cancels them.
             let is_done = own.state() == TaskState::Done;
@@ -83,6 +79,28 @@ impl<'a> Ancestors<'a> {
         // A subtask can be cleared without its parent, so this applies to it too.
         let topmost = ancestor.as_deref().unwrap_or(task);
         Ok(!self.may_have_cleared(&name, topmost).await?)
+    }
+
+    /// Whether the task of `step` may run again in the group, or may do so once it has arrived.
+    pub(super) async fn need_step(&mut self, name: &Name, step: &Task) -> Result<bool, ClaimError> {
+        let Some((queue, own)) = self.parent_in_copy(name, step) else { return Ok(false) };
+        if own.state() == TaskState::Done {
+            return Ok(false);
+        }
+
+        match self.parent_in_group(&queue, &own).await? {
+            ParentInGroup::NeverHad => self.allow(name, step).await,
+            ParentInGroup::Has(state) => Ok(state != TaskState::Done),
+            ParentInGroup::Gone => Ok(false),
+        }
+    }
+
+    /// The queue and the parent of `child`, which is in the queue `name`.
+    fn parent_in_copy(&self, name: &Name, child: &Task) -> Option<(Name, Arc<Task>)> {
+        let parent = child.spec.parent()?;
+        let queue = Name { region: name.region.clone(), text: parent.queue };
+        let own = self.copy.table.tasks.queue(&queue)?.find(&parent.id)?;
+        if own.details.added_ms == parent.added_ms { Some((queue, own)) } else { None }
     }
 
     async fn parent_in_group(

@@ -4,5 +4,6 @@
 mod ancestors;
 mod queue;
 pub mod sending;
+mod steps;
 pub(crate) mod superseded;
 pub mod unmerged;

@@ -36,7 +36,7 @@ pub(super) async fn merge_cleared(
 
 /// Merges the tasks of the queue `name` that have `depth` ancestors, and returns those that are
 /// left. `origin` is that of the group, if it has replaced the copy's.
-pub(super) async fn merge_level(
+pub(super) async fn merge_tasks(
     client: &Client,
     copy: &LogCopy,
     name: &Name,
@@ -70,12 +70,11 @@ pub(super) async fn merge_level(
         sender.push(item, may_add).await?;
     }
 
-    sender.flush().await?;
-    Ok(sender.left)
+    sender.finish().await
 }
 
 /// Compares the queue `name` of `copy` with that of the group.
-async fn compare<'a>(
+pub(super) async fn compare<'a>(
     client: &Client,
     name: &Name,
     copy: &'a Table,
@@ -117,7 +116,7 @@ fn key_needed_by(task: &Task) -> Option<Awaited> {
 }
 
 /// Sends the tasks of one queue, many at a time, and knows which of them have arrived.
-struct Sender<'a> {
+pub(super) struct Sender<'a> {
     client: &'a Client,
     name: &'a Name,
     /// Those of the pending items.
@@ -133,7 +132,7 @@ struct Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    const fn new(client: &'a Client, name: &'a Name, terms: MergeTerms) -> Self {
+    pub(super) const fn new(client: &'a Client, name: &'a Name, terms: MergeTerms) -> Self {
         Sender {
             client,
             name,
@@ -146,7 +145,7 @@ impl<'a> Sender<'a> {
         }
     }
 
-    async fn push(&mut self, item: MergeItem, may_add: bool) -> Result<(), ClaimError> {
+    pub(super) async fn push(&mut self, item: MergeItem, may_add: bool) -> Result<(), ClaimError> {
         if may_add != self.terms.adds_unfinished || self.pending.len() == ITEMS_AT_ONCE {
             self.flush().await?;
         }
@@ -159,6 +158,12 @@ impl<'a> Sender<'a> {
         }
         self.pending.push(item);
         Ok(())
+    }
+
+    /// Sends the pending items, and returns all that are left.
+    pub(super) async fn finish(mut self) -> Result<Items, ClaimError> {
+        self.flush().await?;
+        Ok(self.left)
     }
 
     async fn flush(&mut self) -> Result<(), ClaimError> {

@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use knhk_mesh_table::{Queue, Table};
 
-use super::queue::{merge_cleared, merge_level};
+use super::queue::merge_cleared;
+use super::steps::merge_level;
 use super::unmerged::{Items, Record, failure_items, of_claims, settings_items};
 use crate::client::Client;
 use crate::dropped::Dropped;
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{EventId, Merge, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::steps::parent_queue;
 use crate::protocol::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::{ClaimError, Holder, Name, Outcome, PAGE, typed};
 use crate::raft::log_copy::LogCopy;
@@ -208,12 +210,17 @@ pub(crate) async fn merge_table(
     Ok(Some(left))
 }
 
-/// The queues that `copy` has in `region`, once with each depth of their tasks.
+/// The queues that `copy` has in `region`, once with each depth of their tasks. A step counts as
+/// its task, because they are merged together.
 fn levels_of(copy: &Table, region: &str) -> BTreeSet<(u8, Name)> {
     let mut levels = BTreeSet::new();
     for name in copy.tasks.names_in(region) {
         let depths = copy.tasks.queue(name).map(Queue::depths).unwrap_or_default();
-        levels.extend(depths.into_iter().map(|depth| (depth, name.clone())));
+        let of_tasks = Name { region: region.into(), text: parent_queue(&name.text).into() };
+        for depth in depths {
+            let depth = if name.is_for_steps() { depth.saturating_sub(1) } else { depth };
+            levels.insert((depth, of_tasks.clone()));
+        }
     }
     levels
 }
