@@ -37,6 +37,8 @@ struct State {
     lost_copies: BTreeSet<u64>,
     diverged_since: Option<Duration>,
     last_merge: Option<Duration>,
+    /// The epoch of the group that a member without a log has replaced, until they are merged.
+    replaced_by_empty: Option<u16>,
     /// The earliest time from which a copy of the log may lack entries; `None` before a disaster.
     copies_agree_until: Option<Duration>,
     /// How many tasks a damaged disk may have turned into placeholders.
@@ -101,6 +103,7 @@ impl Losses {
 
     pub(crate) fn end_divergence(&self) {
         let mut state = self.0.lock();
+        state.replaced_by_empty = None;
         if let Some(since) = state.diverged_since.take() {
             note!("end of the exception: the copies of the log are merged");
             report::add_count(
@@ -113,6 +116,16 @@ impl Losses {
 
     pub(crate) fn may_diverge(&self) -> bool {
         self.0.lock().diverged_since.is_some()
+    }
+
+    /// Notes that a member which neither has nor reaches a log replaces the group of `epoch`.
+    pub(crate) fn note_recovery_from_nothing(&self, epoch: u16) {
+        self.0.lock().replaced_by_empty = Some(epoch);
+    }
+
+    /// Whether the group of `epoch` began empty, and the merges into it have not ended.
+    pub(crate) fn began_empty(&self, epoch: u16) -> bool {
+        self.0.lock().replaced_by_empty.is_some_and(|replaced| epoch > replaced)
     }
 
     /// Whether the log may have had two histories at any time from `time` until now.

@@ -65,6 +65,12 @@ struct Queues {
     attached_body: Vec<u8>,
 }
 
+/// The epoch of the group that decides for the whole mesh.
+fn epoch_of(mesh: &Mesh) -> Option<u16> {
+    let group = mesh.leaders().into_iter().find(|group| group.region.is_none())?;
+    Some(group.epoch)
+}
+
 impl Divergence {
     /// Cuts `new` off, recovers the voters there, and lets it meet `old` again. Unless the mesh
     /// `is_calm`, any copy may be stale, and the cases that depend on that are left out.
@@ -74,11 +80,17 @@ impl Divergence {
             cases.extend([Case::Parent, Case::CancelledParent, Case::Retried, Case::ReusedId]);
         }
         let mut this = Divergence { number: next_number(), is_attached: false, cases };
+        let epoch = old.mesh.lock().as_ref().and_then(epoch_of);
         this.play(old, before_the_cut).await;
         sleep(SECOND).await;
 
         let offline = cluster.lines.impair(&[new.number], LineFault::Cut);
         cluster.losses.allow_divergence();
+        if let Some(epoch) = epoch
+            && !new.has_log()
+        {
+            cluster.losses.note_recovery_from_nothing(epoch);
+        }
         let stale = if is_calm { this.make_stale(cluster, old, new).await } else { None };
         this.play(old, in_the_old_group).await;
         this.is_attached = !this.is_body_a_file(cluster);

@@ -44,6 +44,7 @@ mod repeated_terms;
 mod replay;
 mod search;
 mod swarm;
+mod throttles;
 mod two_always_on;
 mod voters;
 mod woken_leader;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use knhk_mesh::tasks::{Payload, TaskInfo, TaskState};
 use knhk_mesh_machine::now;
 
-use super::history::{JOBS, LONGEST, PARKED, PAUSED, SHORT, TASKS, Task};
+use super::history::{JOBS, LONGEST, PARKED, SHORT, TASKS, THROTTLED, Task};
 use super::worker::checkpoint_of;
 use crate::losses::Ack;
 use crate::plan::Disaster;
@@ -156,10 +156,10 @@ pub(in crate::work) async fn check_parked(agent: Agent) -> Result<(), String> {
 }
 
 pub(in crate::work) async fn check_throttles(agent: Agent) -> Result<(), String> {
-    let paused = PAUSED.lock().clone();
-    for (name, time) in paused {
+    let throttled = THROTTLED.lock().clone();
+    for (name, concurrency, time) in throttled {
         let throttle = agent.mesh.queue(&name).obstacles().await.map_err(text)?.throttle;
-        if throttle.concurrency != Some(0) && agent.losses.must_keep(Some(time)) {
+        if throttle.concurrency != Some(concurrency) && agent.losses.must_keep(Some(time)) {
             return Err(format!("the queue {name} has {throttle:?}"));
         }
     }

@@ -39,8 +39,8 @@ pub(super) struct Task {
 
 /// By the number of its body, which is also its id.
 pub(super) static TASKS: Mutex<BTreeMap<u64, Task>> = Mutex::new(BTreeMap::new());
-/// The queues that were paused, and when.
-pub(super) static PAUSED: Mutex<Vec<(String, Ack)>> = Mutex::new(Vec::new());
+/// The queues that were throttled, each with its concurrency and the time.
+pub(super) static THROTTLED: Mutex<Vec<(String, u32, Ack)>> = Mutex::new(Vec::new());
 
 pub(super) fn with_task<R>(number: u64, work: impl FnOnce(&mut Task) -> R) -> R {
     work(TASKS.lock().entry(number).or_default())

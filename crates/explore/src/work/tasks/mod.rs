@@ -7,11 +7,11 @@ mod worker;
 
 use std::time::Duration;
 
-use knhk_mesh::tasks::{NewTask, Throttle};
+use knhk_mesh::tasks::{Counts, NewTask, Queue, TaskError, TaskState, Throttle};
 use knhk_mesh_machine::now;
 use tokio::time::sleep;
 
-use self::history::{CONCURRENCY, JOBS, LONGEST, PARKED, PAUSED, SHORT, with_task};
+use self::history::{CONCURRENCY, JOBS, LONGEST, PARKED, SHORT, THROTTLED, with_task};
 use super::agent::Agent;
 use crate::losses::Ack;
 use crate::random::{below, chance, content, next_number};
@@ -32,7 +32,10 @@ const ATTEMPTS: u32 = 50;
 /// Runs before the faults.
 pub(super) async fn prepare(agent: Agent) -> Result<(), String> {
     let throttle = Throttle::default().concurrency(CONCURRENCY);
+    let asked = now();
     agent.mesh.queue(JOBS).set_throttle(throttle).await.map_err(text)?;
+    THROTTLED.lock().push((JOBS.into(), CONCURRENCY, Ack::new(asked)));
+
     pause_new_queue(&agent).await;
     add(&agent, PARKED, PARKED_TASKS, None).await.map(drop)
 }
@@ -66,7 +69,7 @@ async fn pause_new_queue(agent: &Agent) {
     let result = agent.mesh.queue(&name).set_throttle(Throttle::default().concurrency(0)).await;
     note!("throttle {name}: {result:?}");
     if result.is_ok() {
-        PAUSED.lock().push((name, Ack::new(asked)));
+        THROTTLED.lock().push((name, 0, Ack::new(asked)));
     }
 }
 
@@ -114,7 +117,8 @@ async fn manage(agent: &Agent) {
         if let Ok(counts) = queue.counts().await
             && counts.held > u64::from(CONCURRENCY)
         {
-            THROTTLES_HOLD.broken(format!("{} tasks run at a time", counts.held));
+            let checked = check_excess(agent, &queue, counts).await;
+            note!("{} tasks run at a time in epoch {}: {checked:?}", counts.held, counts.epoch);
         }
 
         for task in queue.questions(0, 10).await.unwrap_or_default() {
@@ -126,4 +130,41 @@ async fn manage(agent: &Agent) {
             }
         }
     }
+}
+
+/// More tasks may run than the throttle allows only if they began before their group had it. That
+/// needs a recovery from nothing, after which the throttle arrives with the first merge.
+async fn check_excess(agent: &Agent, queue: &Queue, counts: Counts) -> Result<(), TaskError> {
+    if !agent.losses.began_empty(counts.epoch) {
+        THROTTLES_HOLD.broken(format!("{} tasks run at a time", counts.held));
+    }
+
+    // Each copy with a parked task has the throttle too, and a merge sends that first.
+    let has_merged_tasks = agent.mesh.queue(PARKED).counts().await?.total() > 0;
+    if queue.obstacles().await?.throttle.concurrency.is_none() {
+        if has_merged_tasks {
+            THROTTLES_HOLD.broken("tasks were merged before the throttle");
+        }
+        note!("the throttle of {JOBS} is not merged yet");
+        return Ok(());
+    }
+
+    // The throttle ends no attempt, but none may begin until enough of them have ended.
+    let earlier = running_fences(queue).await?;
+    note!("the throttle of {JOBS} is merged, and the attempts {earlier:?} still run");
+    loop {
+        sleep(Duration::from_millis(50)).await;
+        let running = running_fences(queue).await?;
+        if running.len() <= CONCURRENCY as usize {
+            return Ok(());
+        }
+        if running.iter().any(|fence| !earlier.contains(fence)) {
+            THROTTLES_HOLD.broken(format!("the attempts {running:?} run after {earlier:?}"));
+        }
+    }
+}
+
+async fn running_fences(queue: &Queue) -> Result<Vec<u64>, TaskError> {
+    let tasks = queue.list(Some(TaskState::Held), 0, usize::MAX).await?;
+    Ok(tasks.iter().map(|task| task.fence).collect())
 }
