@@ -9,7 +9,7 @@ use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
-use knhk_mesh_machine::skip;
+use knhk_mesh_machine::{DiskFault, skip};
 use tokio::time::sleep;
 
 use crate::found::power_cycle;
@@ -427,4 +427,61 @@ async fn restarts_slowly(node: &Node, peer: &Node) -> bool {
     set(peer, "round", "").await;
     sleep(SECOND / 4).await;
     phase().await == Ok(Phase::Starting)
+}
+
+/// Lets `node` delete "key", whose author then replaces the value while the disk of `node` is full.
+/// For 30 s from then on, `node` has the records of others only in memory.
+async fn replace_deleted_value_beside_full_disk(author: &Node, node: &Node) {
+    set(author, "key", "old").await;
+    incr(author, 1).await;
+    // The records of others are synced after 5 s.
+    sleep(6 * SECOND).await;
+    clear(node, "key").await;
+    sleep(SECOND).await;
+
+    node.machine.set_disk_fault(Some(DiskFault::Full));
+    set(author, "key", "new").await;
+    sleep(SECOND).await;
+    node.machine.set_disk_fault(None);
+    assert_eq!(get(node, "key").await.as_deref(), Some("new"));
+
+    // This causes a search within 10 s, which finds that the deletion of "key" hides nothing.
+    clear(node, "counter").await;
+    sleep(15 * SECOND).await;
+}
+
+simulated!(a_deletion_stays_while_the_records_of_others_cannot_be_stored, 2, unstored_replacement);
+async fn unstored_replacement() {
+    let cluster = Cluster::start(Layout { slots_per_pool: 4, ..Layout::of(2) }).await;
+    let [author, node] = [0, 1].map(|number| cluster.node(number));
+    replace_deleted_value_beside_full_disk(author, node).await;
+
+    // New keys take all slots, so that the deletion has to move to a spare one.
+    for number in 0.. {
+        let key = format!("other/{number}");
+        if let Err(error) = node.call(|mesh| async move { mesh.set(key, "").await }).await {
+            assert!(error.contains("slots"), "{error}");
+            break;
+        }
+    }
+
+    let _cut = cluster.lines.impair(&[node.number], LineFault::Cut);
+    power_cycle(node).await;
+    assert_eq!(get(node, "key").await, None);
+}
+
+simulated!(a_deletion_is_freed_once_the_records_of_others_are_stored, 2, stored_replacement);
+async fn stored_replacement() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [author, node] = [0, 1].map(|number| cluster.node(number));
+    replace_deleted_value_beside_full_disk(author, node).await;
+
+    sleep(20 * SECOND).await;
+    let before = records(node).await;
+    set(node, "other", "value").await;
+    assert_eq!(records(node).await, before, "the slot of the deletion is reused");
+
+    let _cut = cluster.lines.impair(&[node.number], LineFault::Cut);
+    power_cycle(node).await;
+    assert_eq!(get(node, "key").await.as_deref(), Some("new"));
 }

@@ -111,6 +111,8 @@ struct State {
     sync_done: u64,
     /// Whether the file had all records at that sync.
     was_complete: bool,
+    /// See [`OthersThread::lacks_records`].
+    lacks_records: bool,
 }
 
 #[derive(Default)]
@@ -278,6 +280,11 @@ impl OthersThread {
         self.queue.state.lock().status.clone()
     }
 
+    /// Whether a write has failed or messages were dropped, and the file is not rewritten yet.
+    pub fn lacks_records(&self) -> bool {
+        self.queue.state.lock().lacks_records
+    }
+
     /// Like [`OthersThread::close`], and also saves these topic messages.
     pub async fn close_with(self, saved: Vec<Bytes>) {
         {
@@ -398,6 +405,7 @@ impl Worker {
 
     /// Schedules a compaction, and aborts a running one, which may lack the same records.
     fn compact_later(&mut self) {
+        self.queue.state.lock().lacks_records = true;
         self.next = None;
         remove_next(&self.folder);
         self.retry = Some(Instant::now() + RETRY_DELAY);
@@ -430,7 +438,10 @@ impl Worker {
         self.limit = 2 * next.uncompressed + MARGIN;
         self.log = self.next.take();
         self.retry = None;
-        self.queue.state.lock().status.failure = None;
+
+        let mut state = self.queue.state.lock();
+        state.status.failure = None;
+        state.lacks_records = false;
         Ok(())
     }
 

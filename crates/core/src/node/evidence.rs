@@ -109,6 +109,14 @@ impl Node {
         }
     }
 
+    /// Tells the node whether its disk has failed to store some of what [`Sink::keep`] was given.
+    /// Until that is repaired, the node keeps its deletions, as it does for an offline member.
+    pub fn set_others_unstored(&mut self, are_unstored: bool) {
+        for scope in Scope::ALL {
+            self.records.writer.scope_mut(scope).set_others_unstored(are_unstored);
+        }
+    }
+
     pub(super) fn settled(&self, scope: Scope) -> Settled {
         self.records.writer.scope(scope).slots().settled()
     }

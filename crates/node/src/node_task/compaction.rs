@@ -53,6 +53,12 @@ impl NodeTask {
         }
     }
 
+    /// Tells the node whether the file lacks records. A failure does not wake this task, so this
+    /// has to come between each wait and the next write, which may reuse the slot of a deletion.
+    pub(super) fn tell_others_unstored(&mut self) {
+        self.node.set_others_unstored(self.effects.disk.are_others_unstored());
+    }
+
     /// Sends the thread the next live records.
     pub(super) fn rewrite_others(&mut self, request: Request) {
         if request == Request::First {

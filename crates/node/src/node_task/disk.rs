@@ -102,6 +102,11 @@ impl Disk {
         }
     }
 
+    /// Whether that file lacks records until it is rewritten, so that they are only in memory.
+    pub(super) fn are_others_unstored(&self) -> bool {
+        self.others.as_ref().is_some_and(OthersThread::lacks_records)
+    }
+
     pub(super) fn drop_kept(&self) {
         if let Some(others) = &self.others {
             others.drop_kept();

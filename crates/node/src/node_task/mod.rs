@@ -231,12 +231,14 @@ impl NodeTask {
                 () = std::future::ready(()), if !self.received.is_empty() => {}
                 Some(event) = self.events.recv() => self.received.push(event, Instant::now()),
                 command = self.commands.recv() => {
+                    self.tell_others_unstored();
                     if let Some(end) = self.command(command) {
                         return end;
                     }
                 }
                 () = &mut timer => {}
             }
+            self.tell_others_unstored();
             let due = timer.deadline().max(turn_ended);
             self.measure_lag(due);
             self.receive();

@@ -281,7 +281,7 @@ impl TaskContext<'_> {
     /// Whether `others.log` has failed, and is not rewritten yet. A stored message may then outlast
     /// the writes before it, so it has to say that they may be missing.
     fn has_others_only_in_memory(&self) -> bool {
-        self.effects.disk.others.as_ref().is_some_and(|others| others.status().failure.is_some())
+        self.effects.disk.are_others_unstored()
     }
 
     /// Returns whether a `batch` from `author` has to wait, in which case it is taken.

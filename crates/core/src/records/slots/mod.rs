@@ -85,11 +85,27 @@ struct Freeing {
     has_released: bool,
     /// See [`Slots::pause_reuse`].
     paused_until: Time,
+    /// See [`Slots::set_others_unstored`].
+    are_others_unstored: bool,
 }
 
 impl Slots {
     pub(crate) fn settled(&self) -> Settled {
-        self.freeing.as_ref().map(|freeing| freeing.settled).unwrap_or_default()
+        let Some(freeing) = &self.freeing else { return Settled::default() };
+
+        // A record may seem to hide nothing only because of others that are in memory. The next
+        // start would lack those, and show what it has hidden.
+        if freeing.are_others_unstored {
+            return Settled { time: WallMs(0), permanent: WallMs(0), ..freeing.settled };
+        }
+        freeing.settled
+    }
+
+    /// Notes whether the disk has failed to store records of others. Nothing is settled meanwhile.
+    pub(crate) fn set_others_unstored(&mut self, are_unstored: bool) {
+        if are_unstored || self.freeing.is_some() {
+            self.freeing.get_or_insert_default().are_others_unstored = are_unstored;
+        }
     }
 
     pub(crate) fn set_settled(&mut self, settled: Settled) {

@@ -99,6 +99,11 @@ impl ScopeWriter {
         self.own.slots.set_settled(self.evidence.scan(mesh, scope, now, started));
     }
 
+    /// See [`Slots::set_others_unstored`].
+    pub(crate) fn set_others_unstored(&mut self, are_unstored: bool) {
+        self.own.slots.set_others_unstored(are_unstored);
+    }
+
     /// See [`Gc::search`].
     pub(crate) fn search(&mut self, ctx: Context<'_>) {
         self.gc.search(&mut self.own, ctx);
