@@ -156,6 +156,78 @@ async fn steps_of_reused_id() {
     assert!(listed(old).is_empty());
 }
 
+/// Two nodes that keep finished tasks for 4 s.
+async fn start_with_short_retention() -> &'static Cluster {
+    let layout = Layout { has_one_voter: true, retention: Some(4 * SECOND), ..Layout::of(2) };
+    let cluster = Cluster::start(layout).await;
+    sleep(10 * SECOND).await;
+    cluster.until_copied().await;
+    cluster
+}
+
+/// Adds the task `agent` to `queue`, and gives it a step and a signal.
+async fn add_agent(mesh: &Mesh, queue: &str) -> Result<(), TaskError> {
+    let queue = mesh.queue(queue);
+    queue.add(task("agent").key("key")).await?;
+    let attempt = queue.take().await?;
+    queue.save_step("agent", attempt.task().fence, "paid", vec![7; 9_000]).await?;
+    queue.signal("agent", "approval", "yes").await
+}
+
+async fn count_steps(node: &Node, queue: &'static str) -> usize {
+    node.call(|mesh| async move { mesh.queue(queue).steps("agent").await }).await.unwrap().len()
+}
+
+simulated!(steps_outlast_a_merge_that_is_slower_than_their_retention, 1, slow_merge);
+async fn slow_merge() {
+    const QUEUES: [&str; 3] = ["a", "b", "c"];
+    let cluster = start_with_short_retention().await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    for queue in QUEUES {
+        old.call(|mesh| async move { add_agent(&mesh, queue).await }).await.unwrap();
+    }
+
+    recover(new).await;
+    let delay = cluster.lines.impair(&[new.number], LineFault::DelayMs(600));
+    drop(cut);
+    sleep(150 * SECOND).await;
+    drop(delay);
+    sleep(30 * SECOND).await;
+
+    for queue in QUEUES {
+        assert_eq!(count_steps(new, queue).await, 2, "in {queue}");
+    }
+    assert!(listed(old).is_empty());
+}
+
+simulated!(a_listed_task_has_its_steps_after_their_retention, 1, steps_of_listed_task);
+async fn steps_of_listed_task() {
+    let cluster = start_with_short_retention().await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    let at_old = old.call(|mesh| async move {
+        // After its retry, this task precedes the agent in their key.
+        let queue = mesh.queue("q");
+        queue.add(task("taken").key("key")).await?;
+        queue.act("taken", TaskAction::Cancel).await?;
+        add_agent(&mesh, "q").await?;
+        queue.act("taken", TaskAction::Retry).await
+    });
+    at_old.await.unwrap();
+
+    recover(new).await;
+    let other = NewTask::new("other").id("taken");
+    new.call(|mesh| async move { mesh.queue("q").add(other).await }).await.unwrap();
+    drop(cut);
+    sleep(60 * SECOND).await;
+    assert_eq!(ids(new, TaskState::Waiting).await, ["taken"]);
+
+    let list = old.folder.join("unmerged.jsonl");
+    old.call(|mesh| async move { mesh.merge_unmerged(&list, None).await }).await.unwrap();
+    assert_eq!(count_steps(new, "q").await, 2);
+}
+
 simulated!(no_task_overtakes_a_listed_one_of_its_key, 1, keys);
 async fn keys() {
     let cluster = start(2, 8).await;

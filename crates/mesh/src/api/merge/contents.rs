@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use knhk_mesh_leaders::merge::unmerged::{self, Record};
+use knhk_mesh_leaders::protocol::steps::parent_queue;
 use knhk_mesh_leaders::protocol::{StoredName, content_of};
 
 use super::file::read_error;
@@ -24,9 +25,11 @@ impl Mesh {
         folder: &Path,
         record: &Record,
     ) -> Result<bool, MergeError> {
+        // The value of a step is stored under the queue of its task.
+        let queue = parent_queue(&record.queue.text);
         for stored in record.stored() {
             let path = folder.join(unmerged::path_of(&stored));
-            let is_imported = self.import_content(&record.queue.text, &path, &stored).await?;
+            let is_imported = self.import_content(queue, &path, &stored).await?;
             if is_imported || !record.required().contains(&stored) {
                 continue;
             }
