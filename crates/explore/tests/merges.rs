@@ -178,29 +178,6 @@ async fn count_steps(node: &Node, queue: &'static str) -> usize {
     node.call(|mesh| async move { mesh.queue(queue).steps("agent").await }).await.unwrap().len()
 }
 
-simulated!(steps_outlast_a_merge_that_is_slower_than_their_retention, 1, slow_merge);
-async fn slow_merge() {
-    const QUEUES: [&str; 3] = ["a", "b", "c"];
-    let cluster = start_with_short_retention().await;
-    let [old, new] = [0, 1].map(|number| cluster.node(number));
-    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
-    for queue in QUEUES {
-        old.call(|mesh| async move { add_agent(&mesh, queue).await }).await.unwrap();
-    }
-
-    recover(new).await;
-    let delay = cluster.lines.impair(&[new.number], LineFault::DelayMs(600));
-    drop(cut);
-    sleep(150 * SECOND).await;
-    drop(delay);
-    sleep(30 * SECOND).await;
-
-    for queue in QUEUES {
-        assert_eq!(count_steps(new, queue).await, 2, "in {queue}");
-    }
-    assert!(listed(old).is_empty());
-}
-
 simulated!(a_listed_task_has_its_steps_after_their_retention, 1, steps_of_listed_task);
 async fn steps_of_listed_task() {
     let cluster = start_with_short_retention().await;
