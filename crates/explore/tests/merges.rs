@@ -317,3 +317,32 @@ async fn clear_and_restore(voter: &'static Node) {
     sleep(10 * SECOND).await;
     recover(voter).await;
 }
+
+simulated!(steps_outlast_a_merge_that_is_slower_than_their_retention, 1, slow_merge);
+async fn slow_merge() {
+    const QUEUES: [&str; 3] = ["a", "b", "c"];
+    let layout = Layout { has_one_voter: true, retention: Some(4 * SECOND), ..Layout::of(3) };
+    let cluster = Cluster::start(layout).await;
+    sleep(10 * SECOND).await;
+    cluster.until_copied().await;
+    let [old, new, learner] = [0, 1, 2].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    for queue in QUEUES {
+        old.call(|mesh| async move { add_agent(&mesh, queue).await }).await.unwrap();
+    }
+
+    // The old voter would get its seat back, and then merge without the network.
+    sleep(5 * SECOND).await;
+    old.kill_for_good();
+    recover(new).await;
+    let delay = cluster.lines.impair(&[new.number], LineFault::DelayMs(600));
+    drop(cut);
+    sleep(150 * SECOND).await;
+    drop(delay);
+    sleep(30 * SECOND).await;
+
+    for queue in QUEUES {
+        assert_eq!(count_steps(new, queue).await, 2, "in {queue}");
+    }
+    assert!(listed(learner).is_empty());
+}
