@@ -20,8 +20,9 @@ mod healing;
 pub mod merges;
 mod upgrade;
 
-mod faults;
 mod operator;
+
+mod faults;
 pub mod raft;
 mod residency;
 mod work;
