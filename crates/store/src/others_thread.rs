@@ -210,6 +210,8 @@ impl OthersThread {
         let mut state = self.queue.state.lock();
         if state.waiting_bytes + message.len() > MAX_QUEUED_BYTES {
             state.work.incomplete = true;
+            // The thread may be waiting for the disk, and would only say so afterwards.
+            state.lacks_records = true;
             return;
         }
         state.waiting_bytes += message.len();
@@ -441,7 +443,7 @@ impl Worker {
 
         let mut state = self.queue.state.lock();
         state.status.failure = None;
-        state.lacks_records = false;
+        state.lacks_records = state.work.incomplete;
         Ok(())
     }
 
