@@ -95,8 +95,8 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Lists the steps of those of the `left` tasks that the group lacks. A person may merge such a
-    /// task after the retention of its steps.
+    /// Lists the finished steps of those of the `left` tasks that the group lacks. A person may
+    /// merge such a task after the retention of its steps. An open wait has no retention.
     fn list_those_of(&mut self, left: &Items) {
         let mut parents = BTreeSet::new();
         for (_, item) in left {
@@ -113,7 +113,10 @@ impl Steps<'_> {
         for item in all.task_items() {
             let MergeItem::Task { task, .. } = item else { continue };
             let Some(parent) = task.spec.parent() else { continue };
-            if parents.contains(&(parent.id, parent.added_ms)) && !listed.contains(&task.spec.id) {
+            if task.state().is_finished()
+                && parents.contains(&(parent.id, parent.added_ms))
+                && !listed.contains(&task.spec.id)
+            {
                 let events = self.new_events();
                 self.left.push((self.name.clone(), MergeItem::Task { task, events, seen: 0 }));
             }
