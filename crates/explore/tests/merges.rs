@@ -156,9 +156,9 @@ async fn steps_of_reused_id() {
     assert!(listed(old).is_empty());
 }
 
-/// Two nodes that keep finished tasks for 4 s.
-async fn start_with_short_retention() -> &'static Cluster {
-    let layout = Layout { has_one_voter: true, retention: Some(4 * SECOND), ..Layout::of(2) };
+/// Like `start`, but the nodes keep finished tasks for only 4 s.
+async fn start_with_short_retention(nodes: usize) -> &'static Cluster {
+    let layout = Layout { has_one_voter: true, retention: Some(4 * SECOND), ..Layout::of(nodes) };
     let cluster = Cluster::start(layout).await;
     sleep(10 * SECOND).await;
     cluster.until_copied().await;
@@ -180,7 +180,7 @@ async fn count_steps(node: &Node, queue: &'static str) -> usize {
 
 simulated!(a_listed_task_has_its_steps_after_their_retention, 1, steps_of_listed_task);
 async fn steps_of_listed_task() {
-    let cluster = start_with_short_retention().await;
+    let cluster = start_with_short_retention(2).await;
     let [old, new] = [0, 1].map(|number| cluster.node(number));
     let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
     let at_old = old.call(|mesh| async move {
@@ -321,10 +321,7 @@ async fn clear_and_restore(voter: &'static Node) {
 simulated!(steps_outlast_a_merge_that_is_slower_than_their_retention, 1, slow_merge);
 async fn slow_merge() {
     const QUEUES: [&str; 3] = ["a", "b", "c"];
-    let layout = Layout { has_one_voter: true, retention: Some(4 * SECOND), ..Layout::of(3) };
-    let cluster = Cluster::start(layout).await;
-    sleep(10 * SECOND).await;
-    cluster.until_copied().await;
+    let cluster = start_with_short_retention(3).await;
     let [old, new, learner] = [0, 1, 2].map(|number| cluster.node(number));
     let cut = cluster.lines.impair(&[new.number], LineFault::Cut);
     for queue in QUEUES {
