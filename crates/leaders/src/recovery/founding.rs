@@ -6,8 +6,9 @@ use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{Keypair, Scope};
 use knhk_mesh_table::Table;
 
-use super::backup::{add_backup_to, epoch_after_backup};
+use super::backup::epoch_after_backup;
 use super::error::FoundError;
+use super::from_saved::add_backup_to;
 use super::report::{Recovery, RecoverySource};
 use super::signing::sign_group;
 use crate::fs::blocking;

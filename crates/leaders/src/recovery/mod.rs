@@ -4,6 +4,7 @@
 pub mod backup;
 pub(crate) mod error;
 pub mod founding;
+mod from_saved;
 mod leader_check;
 mod offers;
 pub mod report;
