@@ -98,7 +98,10 @@ faults-rules: ## Checks that each rule of `make faults` finds a violation.
 survival: release-binary ## Destroys the always-on node during a job, recovers and replaces it; SEEDS (10) or SEED, TASKS (2000), BINARY.
 	@$(CONDITIONS) $(call lab_size,tasks,$(TASKS))
 
-.PHONY: region-loss region-traffic region-upgrade
+voter-loss: release-binary ## Destroys each of two always-on nodes and a laptop in turn during a job; SEEDS (3) or SEED, TASKS (2000), BINARY.
+	@$(CONDITIONS) $(call lab_size,tasks,$(TASKS))
+
+.PHONY: voter-loss region-loss region-traffic region-upgrade
 region-loss: release-binary ## Kills a zone and then a region of 15 working nodes; SEEDS (3) or SEED, DURATION (40 s), BINARY.
 	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION))
 

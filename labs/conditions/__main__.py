@@ -21,7 +21,7 @@ from .lab import Lab
 from .region_loss import region_loss
 from .region_traffic import region_traffic
 from .region_upgrade import region_upgrade
-from .survival import survival
+from .survival import survival, voter_loss
 
 # For a seed, beyond the `--seconds` of its case.
 TIMEOUT = 3600
@@ -51,6 +51,7 @@ KEYS = Size("keys", 100_000, 0, "keys of 256 bytes")
 FILES = Size("files", 1000, 0, "files of 128 KiB")
 CASES = [
     Case(survival, [TASKS], seeds=10),
+    Case(voter_loss, [TASKS], seeds=3),
     Case(region_loss, [Size("seconds", 40, 10, "of work before each loss")], seeds=3),
     Case(
         region_traffic,

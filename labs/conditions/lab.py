@@ -54,6 +54,13 @@ class Lab:
             self.mesh.start(name, self.machine(behind_router=True), "join", cloud.invite(*rights))
         return self._formed(voters=1)
 
+    def two_clouds_and_laptop(self) -> list[Node]:
+        """`cloud` and `cloud2` are always on, and `ada` is behind a router."""
+        cloud = self.mesh.start("cloud", self.machine(), "up", "--always-on")
+        self.mesh.start("cloud2", self.machine(), "join", cloud.invite(), "--always-on")
+        self.mesh.start("ada", self.machine(behind_router=True), "join", cloud.invite())
+        return self._formed(voters=3)
+
     def equals(self, count: int) -> list[Node]:
         """So many members that all reach each other, and choose their voters themselves."""
         for _ in range(count):

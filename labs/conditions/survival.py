@@ -1,9 +1,12 @@
-"""The always-on machine is lost for good in the middle of a job."""
+"""A machine is lost for good in the middle of a job."""
 
 from __future__ import annotations
 
 import signal
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from labs.faults import rules
 from labs.faults.commands import Commands
@@ -20,6 +23,8 @@ TASKS_A_SECOND = 50
 TASKS_PER_COMMAND = 40
 # The laptops sleep for longer than it takes to notice that.
 PAUSE, CLAIM_LIMIT = 12, 3
+# From the loss of one of three voters to the next commit.
+RESUME_LIMIT = 5
 
 
 def survival(lab: Lab, tasks: int) -> None:
@@ -29,31 +34,60 @@ def survival(lab: Lab, tasks: int) -> None:
     and a replacement joins. That one grants claims within 3 s while both laptops are paused.
     """
     lab.shape = path(round_trip_ms=80)
-    mesh, history = lab.mesh, lab.history
     cloud, *laptops = lab.cloud_and_laptops("--admin")
     # A learner needs a moment for its first copy. If there is none, the loss will show that.
     until(lambda: _copies(cloud) == 3, 10)
     lab.figure("copies", _copies(cloud))
+    with _job_that_loses(lab, cloud, tasks):
+        time.sleep(lab.rng.uniform(0, 10))
+        _recover(lab, lab.rng.choice(laptops))
+        replacement = _replace(lab, lab.rng.choice(laptops))
+        _pause(lab, laptops, replacement)
+
+
+def voter_loss(lab: Lab, tasks: int) -> None:
+    """One of two always-on nodes and a laptop is destroyed during a job, and nobody acts.
+
+    Three seeds in a row lose the leader, the other always-on node and the laptop. Commits resume
+    within 5 s, no acknowledged task, result or done claim is missing, and no fence goes back.
+    """
+    lab.shape = path(round_trip_ms=40)
+    laptop = lab.two_clouds_and_laptop()[2]
+    require("an always-on node leads", lambda: lab.mesh.voters()[:1] not in ([], [laptop]))
+    clouds = [node for node in lab.mesh.voters() if node is not laptop]
+    lost = [*clouds, laptop][lab.network.seed % 3]
+    with _job_that_loses(lab, lost, tasks) as lost_at, ThreadPoolExecutor() as pool:
+        resumed_at = max(pool.map(_next_commit, lab.mesh.members))
+        lab.figure("resume_s", resumed_at - lost_at, most=RESUME_LIMIT)
+
+
+def _next_commit(node: Node) -> float:
+    require(f"{node.name} gets a claim", lambda: new_claim(node).ok, FORM_TIMEOUT, 0.05)
+    return now()
+
+
+@contextmanager
+def _job_that_loses(lab: Lab, lost: Node, tasks: int) -> Iterator[float]:
+    """Yields the time at which `lost` was destroyed. Afterwards, ends the job and judges it."""
+    mesh, history = lab.mesh, lab.history
+    survivors = [node for node in mesh.members if node is not lost]
     seconds = tasks / TASKS_A_SECOND
     workloads = Workload(mesh, tasks, seconds), Commands(mesh, tasks // TASKS_PER_COMMAND, seconds)
-    with holding(laptops, ["task"]), repeating(_take_and_finish, mesh.members * 2, 0.01):
+    with holding(survivors, ["task"]), repeating(_take_and_finish, mesh.members * 2, 0.01):
         for workload in workloads:
             workload.start()
         # Some tasks never start, because their dependencies fail.
         moment = lab.rng.randint(1, max(1, tasks * 9 // 10))
         require("the tasks advance", lambda: len(history.of("task_take")) >= moment, 600, 0.05)
         time.sleep(lab.rng.uniform(0, 0.2))
-        fault = Span("loss_of_leaders", [cloud.name], now())
+        fault = Span("loss_of_leaders", [lost.name], now())
         history.faults.append(fault)
-        mesh.destroy(cloud)
+        mesh.destroy(lost)
         lost_at = now()
-        say(f"cloud is destroyed, after {moment} attempts")
+        say(f"{lost.name} is destroyed, after {moment} attempts")
         lab.figure("results_before_the_loss", sum(call.ok for call in history.of("task_finish")))
         lab.figure("done_claims_before_the_loss", sum(call.ok for call in history.of("done")))
-        time.sleep(lab.rng.uniform(0, 10))
-        _recover(lab, lab.rng.choice(laptops))
-        replacement = _replace(lab, lab.rng.choice(laptops))
-        _pause(lab, laptops, replacement)
+        yield lost_at
         fault.ended = now()
     for workload in workloads:
         workload.finish()
