@@ -5,6 +5,8 @@ use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Scope, Signer};
 use serde::{Deserialize, Serialize};
 
 const DOMAIN: &[u8] = b"knhk-mesh group v1\0";
+/// Stands in place of the signature in an id that a delegate has signed. No key signs like this.
+const DELEGATED: [u8; 64] = [0; 64];
 
 /// The public key of a node.
 pub type NodeKey = [u8; 32];
@@ -18,7 +20,8 @@ pub struct GroupId {
     pub random: u64,
     /// The region; empty for the mesh-wide group.
     pub region: String,
-    /// If the mesh has an operator: its signature, or that of an admin followed by its pass.
+    /// If the mesh has an operator: its signature, that of an admin followed by its pass, or from
+    /// protocol version 8 on, 64 zeros followed by the proof of a delegate (ADR 0180).
     /// Regional groups inherit the signature of the mesh-wide group that founds them.
     pub signature: Vec<u8>,
 }
@@ -34,9 +37,24 @@ impl GroupId {
         u32::from_be_bytes([a, b, c, d]).into()
     }
 
-    /// Whether `node` founded this group, or the mesh-wide group that founded it.
-    pub fn was_founded_by(&self, node: NodeKey) -> bool {
+    /// Whether `node` began this group, or the mesh-wide group that founded it.
+    pub fn was_begun_by(&self, node: NodeKey) -> bool {
         self.random >> 32 == Self::key_prefix(node)
+    }
+
+    /// Whether `node` has the rights of this group's founder. A delegate that began it has none.
+    pub fn was_founded_by(&self, node: NodeKey) -> bool {
+        self.was_begun_by(node) && self.delegate_proof().is_none()
+    }
+
+    /// The encoded proof, if a delegate has signed this id. It is not verified.
+    pub fn delegate_proof(&self) -> Option<&[u8]> {
+        self.signature.strip_prefix(&DELEGATED)
+    }
+
+    /// Puts the encoded proof of a delegate in place of a signature.
+    pub fn set_delegate_proof(&mut self, proof: &[u8]) {
+        self.signature = [&DELEGATED, proof].concat();
     }
 
     /// Whether the group is mesh-wide or regional.
