@@ -106,6 +106,24 @@ async fn the_last_delivery_is_made_alone_so_that_only_the_message_at_fault_retur
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_program_that_closes_its_readers_one_after_another_fails_a_message_once() {
+    let (ada, bob) = pair_with(&["fine"]).await;
+    let mut readers = Vec::from_iter((0..4).map(|_| consumer(&bob, 3)));
+    let fine = expect(&mut readers[0], "fine").await;
+
+    // The node goes on serving each reader until it learns of its end.
+    for mut reader in readers {
+        assert!(timeout(SECOND / 10, reader.next()).await.is_err());
+    }
+    assert_eq!(bob.deliveries(fine.id), 1);
+
+    let mut restarted = consumer(&bob, 3);
+    let at_once = timeout(SECOND / 10, restarted.next()).await;
+    assert_eq!(at_once.unwrap().unwrap().id, fine.id);
+    assert_eq!(unread(&ada).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_question_that_fails_too_often_fails_at_its_asker() {
     let (ada, bob) = pair_with(&[]).await;
     let eve = bob.attach(Agent::new("eve", &[])).unwrap();

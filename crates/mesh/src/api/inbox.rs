@@ -237,6 +237,7 @@ impl Consumer {
                 Next::Take(message) => return Ok(Some(message)),
                 Next::Fetch => self.fetch().await?,
                 Next::WaitForCapacity => self.unless_stopped(freed).await?,
+                Next::WaitUntil(end) => self.unless_stopped(sleep_until(end)).await?,
                 Next::WaitForTurn => {
                     let end = idle_since.get_or_insert_with(Instant::now).checked_add(idle);
                     if end.is_some_and(|end| end <= Instant::now()) {

@@ -4,9 +4,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_core::mail::{Inbox, MailId};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::{AgentInbox, DirectMessage, InboxTable, OpenQuestions};
 
@@ -17,6 +19,10 @@ const MESSAGE_OVERHEAD: usize = 256;
 
 /// After so many failures, a consumer with `max_deliveries` gets a message alone.
 const SHARED_DELIVERIES: u32 = 2;
+/// After a consumer has failed, the others with `max_deliveries` get no failed message for so long.
+/// A program that ends closes its readers one after another. A message that went from each to the
+/// next would use up its deliveries, although none of them has begun with it.
+const REDELIVERY_DELAY: Duration = Duration::from_millis(500);
 
 /// The state behind a `Consumer`.
 pub(super) struct Consumer {
@@ -30,6 +36,8 @@ pub(super) struct Consumer {
     counts_failures: bool,
     /// Its reader is about to end, and gets no further message.
     is_ending: bool,
+    /// When another consumer of its inbox has last ended with a failure.
+    other_failed_at: Option<Instant>,
     lent: BTreeSet<MailId>,
     /// The messages that are lent to it, and that it has not fetched yet.
     ready: VecDeque<DirectMessage>,
@@ -72,6 +80,8 @@ pub enum Next {
     WaitForTurn,
     /// The consumer is at its limit, or waits for an isolated message.
     WaitForCapacity,
+    /// The next message has failed, and the consumer may be about to end too.
+    WaitUntil(Instant),
 }
 
 impl AgentInbox {
@@ -146,6 +156,15 @@ impl InboxTable {
             && entry.consumers.values().any(is_busy)
     }
 
+    /// The end of [`REDELIVERY_DELAY`], if a consumer has to wait for it.
+    fn delayed_until(&self, agent: &str, number: u64) -> Option<Instant> {
+        let entry = self.by_agent.get(agent)?;
+        let consumer = entry.consumers.get(&number)?;
+        let end = consumer.other_failed_at? + REDELIVERY_DELAY;
+        let has_failed = self.failures_of(*entry.free.first()?) > 0;
+        (consumer.has_max_deliveries() && has_failed && Instant::now() < end).then_some(end)
+    }
+
     /// Lends `message`, and notes whether it has to stay alone.
     fn lend_to(&mut self, agent: &str, number: u64, message: DirectMessage) {
         let failures = self.failures_of(message.id);
@@ -168,6 +187,7 @@ impl InboxTable {
             max_deliveries: u32::MAX,
             counts_failures: true,
             is_ending: false,
+            other_failed_at: None,
             lent: BTreeSet::new(),
             ready: VecDeque::new(),
             freed: freed.clone(),
@@ -235,6 +255,11 @@ impl InboxTable {
                 self.open.set_shown(id, false);
             }
         }
+        if !failed.is_empty() {
+            for other in entry.consumers.values_mut() {
+                other.other_failed_at = Some(Instant::now());
+            }
+        }
         entry.wake_held_back();
 
         for id in failed {
@@ -260,6 +285,7 @@ impl InboxTable {
     /// The next step for the consumer `number` of `agent`.
     pub fn next(&mut self, agent: &str, number: u64) -> Next {
         let is_held_back = self.is_held_back(agent, number);
+        let delayed_until = self.delayed_until(agent, number);
         let Some(entry) = self.by_agent.get_mut(agent) else { return Next::WaitForCapacity };
         let Some(consumer) = entry.consumers.get_mut(&number) else { return Next::WaitForCapacity };
         if let Some(message) = consumer.ready.pop_front() {
@@ -286,6 +312,11 @@ impl InboxTable {
             entry.turn.notify_one();
             return Next::WaitForCapacity;
         }
+        if let Some(end) = delayed_until {
+            // A consumer that has begun since may take the turn.
+            entry.turn.notify_one();
+            return Next::WaitUntil(end);
+        }
         if !entry.has_no_more {
             return Next::Fetch;
         }
@@ -310,7 +341,7 @@ impl InboxTable {
 
     /// Returns the length of the message that was lent.
     fn lend_one(&mut self, agent: &str, number: u64, inbox: &Inbox) -> Option<usize> {
-        if self.is_held_back(agent, number) {
+        if self.is_held_back(agent, number) || self.delayed_until(agent, number).is_some() {
             return None;
         }
         let entry = self.by_agent.get_mut(agent).filter(|entry| entry.has_capacity(number))?;
