@@ -82,7 +82,7 @@ fn check_nothing_waits(cluster: &Cluster) -> Result<(), String> {
             if name.ends_with(".superseded") && !name.contains("region") {
                 return Err(format!("{name} is not merged"));
             }
-            if path.ends_with("restored") {
+            if path.ends_with("restored") || path.ends_with("restored.contents") {
                 return Err(format!("the backup of {node} is not merged"));
             }
         }

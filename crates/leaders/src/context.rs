@@ -10,6 +10,7 @@ use knhk_mesh_core::node::Node;
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_node::node_task::NodeHandle;
 use knhk_mesh_store::blob_store::BlobStore;
+use knhk_mesh_store::restored_contents::RestoredContents;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -52,6 +53,8 @@ pub struct Context {
     pub(crate) voter_failed: Notify,
     /// Where the long bodies and results are. Weak, so that it closes with the node.
     pub store: OnceLock<Weak<BlobStore>>,
+    /// The short payloads of a restored backup, until they are in a table or in `store`.
+    pub restored_contents: watch::Sender<Option<Arc<RestoredContents>>>,
     /// By scope.
     pub missing: [watch::Sender<MissingContents>; 2],
 }
@@ -122,6 +125,7 @@ impl Context {
             deadlines: Mutex::new(deadlines),
             voter_failed: Notify::new(),
             store: OnceLock::new(),
+            restored_contents: watch::Sender::default(),
             missing: Default::default(),
         }
     }
@@ -129,6 +133,12 @@ impl Context {
     /// The announcement of the group of `region` that this node follows.
     pub fn announced(&self, region: &str) -> Option<Announcement> {
         self.announcements.announced(region)
+    }
+
+    /// The voter of `scope` leads a majority, or has heard from such a leader. That counts for
+    /// longer than an election takes.
+    pub(crate) fn note_majority(&self, scope: Scope) {
+        self.announcements.set_in_majority(scope, Instant::now() + 10 * self.settings.failover);
     }
 
     pub(super) fn begin_hand_over(&self) {
@@ -190,6 +200,11 @@ impl Context {
 
     pub(crate) fn store(&self) -> Option<Arc<BlobStore>> {
         self.store.get()?.upgrade()
+    }
+
+    /// The file `restored.contents`, while the data folder has it.
+    pub fn restored_contents(&self) -> Option<Arc<RestoredContents>> {
+        self.restored_contents.borrow().clone()
     }
 
     /// The other nodes that have each acknowledged change of `scope`, if its group has one voter.

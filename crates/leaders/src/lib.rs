@@ -58,6 +58,7 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_base::{clock, dropped, error, fs, refusals};
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_store::database::unusable;
+use knhk_mesh_store::restored_contents::RestoredContents;
 use tokio::sync::Notify;
 
 use client::Client;
@@ -76,6 +77,7 @@ use raft::log::{Found, Log};
 use recovery::Recoveries;
 use recovery::restore::finish_restore;
 use recovery::review::review_superseded;
+use recovery::table_transfer::TableSender;
 use restored::Note;
 use status::Diagnostics;
 
@@ -96,6 +98,7 @@ pub struct Logs {
     /// Each log, and whether its file is the original and not a copy.
     logs: Vec<(Log, bool)>,
     restored: Option<Note>,
+    restored_contents: Option<RestoredContents>,
     superseded: Superseded,
 }
 
@@ -111,12 +114,13 @@ impl Logs {
         }
         blocking(move || {
             let restored = Note::read(&folder.path)?;
+            let restored_contents = RestoredContents::open(&folder.path)?;
             let superseded =
                 Superseded::read(&folder).map_err(|why| unusable(&folder.path, why))?;
             for scope in Scope::ALL {
                 folder.blocks(scope).trim().or_warn("the free blocks of tasks are not returned");
             }
-            Ok(Logs { folder: Some(folder), logs, restored, superseded })
+            Ok(Logs { folder: Some(folder), logs, restored, restored_contents, superseded })
         })
         .await
     }
@@ -146,6 +150,8 @@ pub struct Leaders {
     pub voters: Arc<Voters>,
     /// Replaces groups that have lost their majority.
     pub recoveries: Arc<Recoveries>,
+    /// Sends the tables of this leader to members that make a backup.
+    pub table_sender: TableSender,
     /// Explains why claims fail.
     pub diagnostics: Arc<Diagnostics>,
 }
@@ -153,7 +159,8 @@ pub struct Leaders {
 impl Leaders {
     /// Resumes the voters of the logs. Nothing else happens before [`Leaders::run`].
     pub async fn start(mut context: Context, found: Logs) -> Arc<Leaders> {
-        let Logs { folder, logs, restored, superseded } = found;
+        let Logs { folder, logs, restored, restored_contents, superseded } = found;
+        context.restored_contents.send_replace(restored_contents.map(Arc::new));
         context.folder = folder;
         let context = Arc::new(context);
         let client = Arc::new(Client::new(Arc::clone(&context)));
@@ -169,8 +176,8 @@ impl Leaders {
                 tokio::spawn(context.handle.background.watch("check of a copied log", resuming));
             }
         }
-        if let Some(note) = restored {
-            let finishing = finish_restore(Arc::clone(&voters), Arc::clone(&client), note);
+        if restored.is_some() || context.restored_contents().is_some() {
+            let finishing = finish_restore(Arc::clone(&voters), Arc::clone(&client), restored);
             tokio::spawn(context.handle.background.watch("restore", finishing));
         }
         let diagnostics = Arc::new(Diagnostics {
@@ -179,7 +186,16 @@ impl Leaders {
             voters: Arc::clone(&voters),
         });
         let prefetcher = Arc::new(Prefetcher::new(Arc::clone(&client)));
-        Arc::new(Leaders { context, client, prefetcher, voters, recoveries, diagnostics })
+        let table_sender = TableSender::default();
+        Arc::new(Leaders {
+            context,
+            client,
+            prefetcher,
+            voters,
+            recoveries,
+            table_sender,
+            diagnostics,
+        })
     }
 
     /// Follows the groups until `serving` ends, and then stops the voters. `serving` answers the

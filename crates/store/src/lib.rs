@@ -30,6 +30,7 @@ mod overlay;
 pub mod packed;
 pub mod repeats;
 pub mod restored;
+pub mod restored_contents;
 pub mod rows;
 mod topics;
 pub mod wal;

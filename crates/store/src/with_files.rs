@@ -7,14 +7,17 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
+use std::sync::Arc;
 
 use super::backup::RestoreError;
-use super::blob_store::{BlobStore, BlobWriter, FileError};
+use super::blob_store::{BlobBatch, BlobStore, BlobWriter};
 use super::file::damaged;
 use super::overlay::Section;
+use super::restored_contents::{self, ContentsWriter};
 use crate::protocol::files::{Content, RANGE};
 
 const MAGIC: &[u8; 16] = b"knhk-mesh files1";
@@ -61,35 +64,78 @@ pub(super) fn database(backup: &Path) -> io::Result<io::Take<File>> {
     Ok(file.take(head.database_bytes))
 }
 
-/// Verifies the blobs of a backup, and stores them in a data folder. If one fails, all new ones are
-/// removed again.
+/// Verifies the blobs of a backup, and stores them in a data folder: the short ones of tasks in
+/// `restored.contents`, and the others as files. If one fails, all new ones are removed again.
 pub(super) fn unpack(backup: &Path, folder: &Path) -> Result<(), RestoreError> {
     let Some(head) = Head::of(backup) else { return Ok(()) };
-    let broken = |why: &dyn std::fmt::Display| RestoreError::Copy(damaged(backup, why));
+    let store = BlobStore::open(folder, u64::MAX);
+    let before = contents_of(&store);
+
+    let unpacked = unpack_into(backup, head, folder, &store);
+    if unpacked.is_err() {
+        for content in contents_of(&store).difference(&before) {
+            store.remove(content, u64::MAX);
+        }
+    }
+    unpacked
+}
+
+fn contents_of(store: &BlobStore) -> BTreeSet<Content> {
+    store.items().0.into_keys().chain(store.task_contents().0).collect()
+}
+
+fn unpack_into(
+    backup: &Path,
+    head: Head,
+    folder: &Path,
+    store: &Arc<BlobStore>,
+) -> Result<(), RestoreError> {
+    let broken = |why: &dyn Display| RestoreError::Copy(damaged(backup, why));
     let cut_off = |error: io::Error| broken(&format!("a file in it cannot be read: {error}"));
-    let unwritten =
-        |error: FileError| RestoreError::Io { path: folder.into(), reason: error.to_string() };
+    let mismatch = || broken(&"a file in it does not match its hash");
+
     let mut file = File::open(backup).map_err(cut_off)?;
     file.seek(SeekFrom::Start(HEAD_BYTES.saturating_add(head.database_bytes))).map_err(cut_off)?;
-    let store = BlobStore::open(folder, u64::MAX);
-    let all =
-        || store.items().0.into_keys().chain(store.task_contents().0).collect::<BTreeSet<_>>();
-    let before = all();
+    let mut file = BufReader::with_capacity(RANGE as usize, file);
     let mut buffer = vec![0; RANGE as usize];
-    let mut next = || {
+    let mut of_tasks = ContentsWriter::begin(folder).map_err(unwritten(folder))?;
+    let mut short = BlobBatch::new(Arc::clone(store));
+
+    for _ in 0..head.files {
         file.read_exact(&mut buffer[..Content::LEN]).map_err(cut_off)?;
         let (content, _) = Content::decode(&buffer).ok_or_else(|| broken(&"a file has no hash"))?;
-        let mut writer = BlobWriter::begin(store.clone(), (content.scope, content.of_task))
-            .map_err(unwritten)?;
+
+        if content.size <= BlobBatch::MAX_BYTES {
+            let bytes = &mut buffer[..content.size as usize];
+            file.read_exact(bytes).map_err(cut_off)?;
+            if blake3::hash(bytes) != content.hash {
+                return Err(mismatch());
+            }
+
+            if restored_contents::takes(&content) {
+                of_tasks.push(content, bytes).map_err(unwritten(folder))?;
+            } else {
+                short.push(content, bytes).map_err(unwritten(folder))?;
+            }
+            continue;
+        }
+
+        let mut writer = BlobWriter::begin(Arc::clone(store), (content.scope, content.of_task))
+            .map_err(unwritten(folder))?;
         while writer.size < content.size {
             let part = &mut buffer[..RANGE.min(content.size - writer.size) as usize];
             file.read_exact(part).map_err(cut_off)?;
-            writer.write(part).map_err(unwritten)?;
+            writer.write(part).map_err(unwritten(folder))?;
         }
-        let is_right = writer.finish().map_err(unwritten)?.content == content;
-        if is_right { Ok(()) } else { Err(broken(&"a file in it does not match its hash")) }
-    };
-    (0..head.files).try_for_each(|_| next()).inspect_err(|_| {
-        all().difference(&before).for_each(|content| store.remove(content, u64::MAX));
-    })
+        if writer.finish().map_err(unwritten(folder))?.content != content {
+            return Err(mismatch());
+        }
+    }
+
+    short.finish().map_err(unwritten(folder))?;
+    of_tasks.finish().map_err(unwritten(folder))
+}
+
+fn unwritten<E: Display>(folder: &Path) -> impl Fn(E) -> RestoreError {
+    |error| RestoreError::Io { path: folder.into(), reason: error.to_string() }
 }

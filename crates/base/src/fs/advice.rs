@@ -71,6 +71,11 @@ pub fn for_damage(path: &Path) -> String {
         "restored" => "restore the backup again, in an empty folder. Or move it away: the claims \
             of the backup are then lost, and fences can repeat"
             .into(),
+        "restored.contents" => {
+            "restore the backup again, in an empty folder. Or move it away: the \
+            payloads of up to 32 KiB that only the backup has are then lost"
+                .into()
+        }
         "operator.key" => "put a copy of it back. Or move it away: the node then runs without it, \
             and cannot remove nodes, make inviters or recover the voters"
             .into(),

@@ -171,6 +171,7 @@ impl Unmerged {
         let source = context.me;
         let folder = self.folder.clone();
         let store = context.store();
+        let restored = context.restored_contents();
         let write = move || {
             let mut list = List::default();
             let Some(folder) = folder else {
@@ -188,10 +189,15 @@ impl Unmerged {
                     let region = &record.queue.region;
                     for stored in record.stored() {
                         let path = folder.join(path_of(&stored));
+                        let content = content_of(&stored, scope_of_region(region));
                         if let Some(bytes) = in_table.get(region, &stored) {
                             export_bytes(&bytes, &path)?;
+                        } else if let Some(restored) = &restored
+                            && let Some(bytes) = restored.get(&content)?
+                        {
+                            export_bytes(&bytes, &path)?;
                         } else if let Some(store) = &store {
-                            export(store, &content_of(&stored, scope_of_region(region)), &path)?;
+                            export(store, &content, &path)?;
                         }
                     }
                     list.add(&record, &mut file)

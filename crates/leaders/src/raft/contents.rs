@@ -81,7 +81,8 @@ pub(crate) async fn find_missing(voter: Arc<Voter>) {
         metrics.mark_unchanged();
         let (applied, tasks) = {
             let state = voter.log.state();
-            let digest = state.table.tasks.files_digest();
+            // An import brings its contents after its tasks. Fetching them would make them files.
+            let digest = if state.table.is_open { state.table.tasks.files_digest() } else { None };
             let has_changed = std::mem::replace(&mut scanned, digest) != digest;
             let tasks = &state.table.tasks;
             let scan = || (tasks.with_contents(), tasks.contents().clone());

@@ -6,6 +6,7 @@ use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::Table;
 
 use super::backup::read_note;
+use super::payloads::store_in_table;
 use crate::folder::move_to;
 use crate::fs::blocking;
 use crate::group::voters::Voters;
@@ -33,6 +34,8 @@ pub(super) async fn add_backup_to(
         !it.name.text.is_empty() || it.name.region == voters.context().region_of(scope)
     });
     let blocks = voters.context().blocks(scope).cloned();
+    // A table that is open already takes nothing from the backup.
+    let contents = if table.is_open { None } else { voters.context().restored_contents() };
     let mut opened = std::mem::take(table);
     *table = blocking(move || {
         if let Some(blocks) = &blocks {
@@ -45,7 +48,12 @@ pub(super) async fn add_backup_to(
             settings,
             failures,
         );
-        read.and(opened.tasks.check_store()).map(|()| opened)
+        read?;
+
+        if let Some(contents) = contents {
+            store_in_table(&contents, tasks.parts(), &mut opened)?;
+        }
+        opened.tasks.check_store().map(|()| opened)
     })
     .await?;
     Ok(taken)

@@ -7,10 +7,12 @@ pub mod founding;
 mod from_saved;
 mod leader_check;
 mod offers;
+mod payloads;
 pub mod report;
 pub(crate) mod restore;
 pub(crate) mod review;
 pub mod signing;
+pub mod table_transfer;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +36,7 @@ use founding::found;
 use leader_check::member_with_leader;
 use offers::Stage;
 use report::{Recovery, RecoverySource};
-use signing::check_may_found;
+use signing::check_may_recover;
 
 /// The recoveries of this node and of others. The arrays are by scope.
 pub struct Recoveries {
@@ -98,7 +100,7 @@ impl Recoveries {
                     member: self.context.name_of(member).await?,
                 });
             }
-            check_may_found(&self.context, operator).await?;
+            check_may_recover(&self.context, scope, operator).await?;
             let recovery = Box::pin(self.replace_group(scope, epoch, operator)).await?;
             self.last.lock()[scope as usize] = Some(recovery);
             Ok(())

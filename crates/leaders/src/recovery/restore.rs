@@ -9,6 +9,7 @@ use knhk_mesh_core::node::Phase;
 use knhk_mesh_table::Contents;
 use tokio::time::sleep;
 
+use super::payloads::{Attacher, store_rest_as_files};
 use crate::client::Client;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
@@ -27,19 +28,30 @@ use crate::restored::{self, Note, SavedClaims};
 /// How often a restored node looks for leaders.
 const POLL_EVERY: Duration = Duration::from_millis(250);
 
-/// Completes the start of a node whose folder was restored, and then deletes `note`.
-pub(crate) async fn finish_restore(voters: Arc<Voters>, client: Arc<Client>, note: Note) {
+/// Completes the start of a node whose folder was restored, and then deletes `note` and its
+/// payloads. Without a note, an earlier process has ended between these two.
+pub(crate) async fn finish_restore(voters: Arc<Voters>, client: Arc<Client>, note: Option<Note>) {
+    let finish = async {
+        if let Some(note) = note
+            && !restore_claims(&voters, &client, note.claims.as_ref()).await?
+        {
+            return Ok(());
+        }
+        store_rest_as_files(&voters, &client).await;
+        Ok::<_, Stopped>(())
+    };
     tokio::select! {
-        _ = restore_claims(&voters, &client, note.claims.as_ref()) => {}
+        _ = finish => {}
         () = voters.stopped() => {}
     }
 }
 
+/// Returns whether the note is deleted.
 async fn restore_claims(
     voters: &Voters,
     client: &Client,
     saved: Option<&SavedClaims>,
-) -> Result<(), Stopped> {
+) -> Result<bool, Stopped> {
     let context = voters.context();
     for scope in Scope::ALL {
         while client.leases(context.region_of(scope), "").await.is_err() {
@@ -54,20 +66,18 @@ async fn restore_claims(
                 voters.superseded().unmerged.add(context, left, Contents::default(), terms).await;
             if listed.or_warn("unmerged tasks cannot be listed").is_none() {
                 // The note stays, so the next start tries again.
-                return Ok(());
+                return Ok(false);
             }
         }
     }
     while context.handle.phase().await.ok_or(Stopped)? == Phase::Recovering {
         sleep(POLL_EVERY).await;
     }
-    if let Some(folder) = &context.folder {
-        let file = folder.path.join(restored::FILE);
-        // If this fails, the next start finds nothing to restore, and tries again.
-        let removed = blocking(move || std::fs::remove_file(file)).await;
-        removed.or_warn("the file `restored` cannot be deleted");
-    }
-    Ok(())
+    let Some(folder) = &context.folder else { return Ok(true) };
+    let file = folder.path.join(restored::FILE);
+    // If this fails, the next start finds nothing to restore, and tries again.
+    let removed = blocking(move || std::fs::remove_file(file)).await;
+    Ok(removed.or_warn("the file `restored` cannot be deleted").is_some())
 }
 
 /// Gives the voters of `region` what only `saved` has, if they began with something older.
@@ -93,7 +103,7 @@ async fn merge_backup(
     }
     if let Some(origin) = known.trailer.origin {
         let is_source =
-            origin.as_of_ms == saved.taken && known.group.was_founded_by(client.context.me);
+            origin.as_of_ms == saved.taken && known.group.was_begun_by(client.context.me);
         // A group cannot be older than what it began with, unless its founder's clock was slow.
         let founded_ms = Some(origin.founded_ms).filter(|founded| *founded >= origin.as_of_ms);
         if is_source || !(origin.as_of_ms..=founded_ms.unwrap_or(u64::MAX)).contains(&saved.taken) {
@@ -151,11 +161,17 @@ async fn merge_saved(
     // The limits have to hold before the tasks arrive, and the counts need those tasks.
     let settings = settings_items(saved.settings_of(region));
     merge_leaving(client, &of_claims(region), settings.clone(), terms).await?;
+    let mut attacher =
+        Attacher::new(client.context.restored_contents(), &saved.settings_of(region));
     // A parent that came before its subtasks would be ready, and add them anew.
     for depth in (0..=max_depth).rev() {
         for part in saved.tasks.parts_of(region) {
-            let Part { queue: name, mut tasks } = readable(part)?;
-            tasks.retain(|task| !task.is_lost() && task.spec.depth().min(MAX_DEPTH) == depth);
+            let mut part = readable(part)?;
+            part.tasks.retain(|task| !task.is_lost() && task.spec.depth().min(MAX_DEPTH) == depth);
+            let attached;
+            (attached, attacher) =
+                blocking(move || (attacher.attach_to(&mut part).map(|()| part), attacher)).await;
+            let Part { queue: name, tasks } = readable(attached)?;
             let items = Vec::from_iter(tasks.into_iter().map(item_without_events));
             left.extend(merge_leaving(client, &name, items, terms).await?);
         }

@@ -22,7 +22,8 @@ pub(crate) fn check_log(folder: &Path, scope: Scope) -> Result<(), StoreError> {
 
 /// Checks the claims and tasks that a restore has left, if there are any.
 pub(crate) fn check_note(folder: &Path) -> Result<(), StoreError> {
-    Note::read(folder).map(drop)
+    Note::read(folder)?;
+    knhk_mesh_store::restored_contents::RestoredContents::open(folder).map(drop)
 }
 
 /// Whether the log of `scope` in `folder` may have tasks or claims of `region`.

@@ -1,4 +1,5 @@
 //! Reads the contents that voters and learners store in their tables, for the files of the node.
+//! Those of a restored backup, which wait for a table, count as well.
 
 use std::sync::{Arc, Weak};
 
@@ -9,6 +10,7 @@ use knhk_mesh_node::protocol::files::Content;
 
 use super::Queues;
 use crate::blobs::in_tables::Tables;
+use crate::dropped::Dropped;
 
 /// Weak, so that the logs close with the node.
 struct OwnTables(Weak<Voters>);
@@ -27,14 +29,24 @@ pub(super) fn name_in_table(content: &Content) -> Option<StoredName> {
 
 impl Tables for OwnTables {
     fn read(&self, content: &Content) -> Option<Arc<[u8]>> {
-        let name = name_in_table(content)?;
         let voters = self.0.upgrade()?;
+        if let Some(restored) = voters.context().restored_contents()
+            && let Some(Some(bytes)) = restored.get(content).or_warn("a payload cannot be read")
+        {
+            return Some(bytes);
+        }
+
+        let name = name_in_table(content)?;
         let region = voters.context().region_of(content.scope);
         voters.find_in_tables(|tasks| tasks.contents().get(region, &name))
     }
 
     fn contains(&self, content: &Content) -> bool {
         let Some(voters) = self.0.upgrade() else { return false };
+        if voters.context().restored_contents().is_some_and(|it| it.contains(content)) {
+            return true;
+        }
+
         let region = voters.context().region_of(content.scope);
         let found = voters
             .find_in_tables(|tasks| tasks.contents().contains(region, &content.hash).then_some(()));

@@ -33,9 +33,15 @@ const LAST_RETRY: Duration = Duration::from_secs(30);
 /// Runs until the node stops. A node without such blobs sends no queries.
 pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Leaders>) {
     let Some(store) = blobs.store.clone() else { return };
+    let mut restored = leaders.context.restored_contents.subscribe();
     loop {
         while !Scope::ALL.into_iter().any(|scope| store.has_task_contents(scope)) {
-            blobs.task_content_added.notified().await;
+            tokio::select! {
+                biased;
+                () = blobs.task_content_added.notified() => {}
+                // The end of a restore may have stored some.
+                Ok(()) = restored.changed() => {}
+            }
         }
         collect_all(&blobs, &leaders).await;
         if blobs.replicate_task_contents().await.is_err() {

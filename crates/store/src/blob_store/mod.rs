@@ -11,6 +11,7 @@
 //!
 //! Only the methods that say "Blocks" do disk I/O.
 
+mod batch;
 mod error;
 pub mod ranges;
 mod shares;
@@ -32,6 +33,7 @@ use crate::protocol::files::Content;
 use ranges::{BlobFiles, Range};
 use shares::Usage;
 
+pub use batch::BlobBatch;
 pub use error::FileError;
 pub use shares::Share;
 pub use writing::{BlobWriter, Part};

@@ -83,7 +83,7 @@ impl BlobStore {
         }
     }
 
-    fn create_folder_of(&self, area: Area) -> io::Result<()> {
+    pub(super) fn create_folder_of(&self, area: Area) -> io::Result<()> {
         let folder = self.folder_of(area);
         if !folder.exists() {
             create_folder(&folder)?;

@@ -35,6 +35,13 @@ pub struct Size {
 impl Size {
     /// One queue of one node can take a sixth of a budget for its unfinished tasks.
     pub const DEFAULT_BUDGET: Size = Size { bytes: 15 << 30, tasks: 6 << 20 };
+
+    /// The bytes that attached contents may take beside this budget.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn content_bytes(self) -> u64 {
+        self.bytes / 2
+    }
     /// The smallest budget. A queue still takes the longest task.
     pub const MIN_BUDGET: Size = Size { bytes: 1 << 20, tasks: 600 };
     /// The largest budget.

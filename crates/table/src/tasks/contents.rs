@@ -13,7 +13,7 @@ use super::{Tasks, adjust};
 use crate::blocks::{Block, BlockStore, Fault, Location, NewBlock, damaged};
 use crate::protocol::attachments::{CONTENT_PAGE_BYTES, ContentChunk, SharedBytes};
 use crate::protocol::attempts::Fingerprint;
-use crate::protocol::tasks::{Part, Task, TaskOp, fingerprint};
+use crate::protocol::tasks::{Part, Payload, Task, TaskOp, fingerprint};
 use crate::protocol::{PAGE, StoredName, encode, hash_prefix};
 use crate::sorted::SortedMap;
 
@@ -323,6 +323,27 @@ impl Tasks {
                 self.store_content(region, payload.fingerprint(), ContentPlace::Memory(bytes));
             }
         }
+    }
+
+    /// Stores those bodies, results and checkpoints of `part` that `find` has, while the quota has
+    /// room. This is for the table of a backup, before a new group imports it.
+    pub fn add_contents_of(
+        &mut self,
+        Part { queue, tasks }: &Part,
+        find: impl Fn(&StoredName) -> io::Result<Option<Arc<[u8]>>>,
+    ) -> io::Result<()> {
+        for name in tasks.iter().flat_map(Task::payloads).filter_map(Payload::stored) {
+            if name.fits_log()
+                && !self.contents().contains(&queue.region, &name.hash)
+                && self.has_room_for_contents(name.size)
+                && let Some(bytes) = find(&name)?
+            {
+                let place = ContentPlace::Memory(bytes);
+                self.store_content(&queue.region, fingerprint(&name.hash), place);
+                self.page_out();
+            }
+        }
+        self.check_store()
     }
 
     /// Stores a content until the end of the batch, and from then on while a task refers to it.

@@ -251,7 +251,7 @@ impl Tasks {
     /// Whether the table has room for `bytes` more of attached contents. These get half as much as
     /// the budget, beside it, so that they never cause a refusal or an eviction.
     pub fn has_room_for_contents(&self, bytes: u64) -> bool {
-        self.content_bytes() + bytes <= self.totals.budget().bytes / 2
+        self.content_bytes() + bytes <= self.totals.budget().content_bytes()
     }
 
     /// Whether `author` may attach `bytes` more of bodies in the queue `name`: up to half of its
