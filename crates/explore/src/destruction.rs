@@ -42,7 +42,7 @@ impl Destruction {
 
             for &part in &self.parts {
                 let since = match (remains, part) {
-                    // A backup has the claims and tasks, but no log.
+                    // A backup has the table of a log, but none of its entries.
                     (Remains::Nothing, _) | (Remains::Backup(_), Part::Log) => Duration::ZERO,
                     (Remains::Backup(time) | Remains::Snapshot(time), _) => time,
                 };

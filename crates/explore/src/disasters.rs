@@ -54,7 +54,9 @@ pub(crate) async fn inject(
     healing::check_commits_resume(cluster).await;
     let has_restore =
         disasters.iter().any(|it| matches!(it, Disaster::LostDisk | Disaster::LostMesh));
-    tokio::spawn(operator::merge_when_needed(cluster, has_restore));
+    // Under version 7, the backup of a node without a log has no table.
+    let may_lack_events = has_restore && cluster.layout.protocol < knhk_mesh_core::PROTOCOL_VERSION;
+    tokio::spawn(operator::merge_when_needed(cluster, may_lack_events));
 
     for disaster in disasters {
         note!("==== {disaster:?}");

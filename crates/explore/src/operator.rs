@@ -253,9 +253,10 @@ fn is_ignored(line: &str, may_have_conflicts: bool) -> bool {
 
 /// Merges each `unmerged.jsonl` that appears or grows, without the tasks that are no conflicts.
 /// So the checks of the work find it if one of those is only listed.
-pub(crate) async fn merge_when_needed(cluster: &Cluster, has_restore: bool) {
-    // A group cannot tell how a task has ended that it has forgotten, or that its backup lacks.
-    let may_have_conflicts = has_restore || cluster.layout.retention.is_some();
+pub(crate) async fn merge_when_needed(cluster: &Cluster, may_lack_events: bool) {
+    // A group cannot tell how a task has ended that it has forgotten, or that a backup without
+    // events lacks.
+    let may_have_conflicts = may_lack_events || cluster.layout.retention.is_some();
     loop {
         sleep(Duration::from_secs(1)).await;
         for node in cluster.running() {

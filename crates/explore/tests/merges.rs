@@ -50,12 +50,12 @@ async fn finish_next(mesh: &Mesh) -> Result<(), TaskError> {
 
 simulated!(each_case_of_the_search_is_played_and_holds, 3, cases_of_the_search);
 async fn cases_of_the_search() {
-    check_cases(8, 7).await;
+    check_cases(8, 8).await;
 }
 
 simulated!(unfinished_tasks_are_merged_at_protocol_version_7_too, 1, cases_at_version_7);
 async fn cases_at_version_7() {
-    check_cases(7, 6).await;
+    check_cases(7, 7).await;
 }
 
 async fn check_cases(protocol: u8, cases: usize) {
@@ -246,7 +246,7 @@ async fn older_than_backup() {
     sleep(60 * SECOND).await;
 
     assert!(ids(voter, TaskState::Waiting).await.is_empty());
-    assert_eq!(listed(stale), ["cleared"]);
+    assert!(listed(stale).is_empty());
 }
 
 simulated!(a_copy_adds_no_subtask_that_a_newer_backup_lacks, 1, subtask_older_than_backup);
@@ -270,7 +270,7 @@ async fn subtask_older_than_backup() {
     sleep(60 * SECOND).await;
 
     assert!(ids(voter, TaskState::Waiting).await.is_empty());
-    assert_eq!(listed(stale).len(), 1);
+    assert!(listed(stale).is_empty());
 }
 
 simulated!(a_recovery_after_a_restore_revives_no_task_either, 1, recovery_after_restore);
@@ -291,7 +291,7 @@ async fn recovery_after_restore() {
     sleep(60 * SECOND).await;
 
     assert!(ids(second, TaskState::Waiting).await.is_empty());
-    assert_eq!(listed(stale), ["cleared"]);
+    assert!(listed(stale).is_empty());
 }
 
 /// Runs the next task, clears its queue, and begins a group from a backup of that state.

@@ -69,7 +69,6 @@ use dropped::Dropped;
 use folder::LogFolder;
 use fs::{StoreError, blocking};
 use group::following::follow_announcements;
-use group::rebuild::rebuild_damaged_logs;
 use group::repair::repair_voters;
 use group::voters::Voters;
 use merge::superseded::Superseded;
@@ -169,12 +168,7 @@ impl Leaders {
         let recoveries = Arc::new(Recoveries::new(Arc::clone(&client), Arc::clone(&voters)));
         for (log, is_original) in logs {
             let mut guard = voters.lock(log.owner.group.scope()).await;
-            guard.resume(log.clone(), is_original).await;
-            if !is_original {
-                log.close().await;
-                let resuming = Arc::clone(&recoveries).resume_copy(log);
-                tokio::spawn(context.handle.background.watch("check of a copied log", resuming));
-            }
+            guard.resume(log, is_original).await;
         }
         if restored.is_some() || context.restored_contents().is_some() {
             let finishing = finish_restore(Arc::clone(&voters), Arc::clone(&client), restored);
@@ -203,7 +197,7 @@ impl Leaders {
     pub async fn run(self: Arc<Self>, serving: BoxFuture<'static, ()>, announced: Arc<Notify>) {
         let background = &self.context.handle.background;
         let following = boxed(follow_announcements(&self.voters, &announced));
-        let rebuilding = boxed(rebuild_damaged_logs(&self.voters));
+        let resuming = boxed(self.recoveries.resume_single_voters());
         let reviewing = boxed(review_superseded(&self.voters, &self.client));
 
         // A panic gives `None`, which leaves the other branches running. Only without `serving`
@@ -213,7 +207,7 @@ impl Leaders {
             _ = background.catch("request dispatch", serving) => {}
             Some(()) = background.catch("group announcements", following) => {}
             Some(()) = background.catch("voter restart", boxed(repair_voters(&self.voters))) => {}
-            Some(()) = background.catch("rebuild of damaged logs", rebuilding) => {}
+            Some(()) = background.catch("resumption of single voters", resuming) => {}
             Some(()) = background.catch("merge of diverged logs", reviewing) => {}
             Some(()) = background.catch("voter status", boxed(ask_voters(&self.client))) => {}
         }

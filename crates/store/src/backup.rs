@@ -369,7 +369,8 @@ pub fn restore_queues(from: &Path, folder: &Path) -> Result<(), RestoreError> {
 
     let name = crate::restored::FILE;
     let reason = "They are the claims and tasks of a backup that was restored before another one";
-    knhk_mesh_base::fs::aside::set_aside(folder, name, &[name], reason).map_err(failed)?;
+    let names = [&[name][..], &crate::restored::TABLES].concat();
+    knhk_mesh_base::fs::aside::set_aside(folder, name, &names, reason).map_err(failed)?;
     read_database(from, |backup| Ok(unpack_note(backup, folder)))?.map_err(failed)
 }
 

@@ -4,12 +4,13 @@
 //! | file | source | if the target folder has it |
 //! |---|---|---|
 //! | `others.log` | the records in memory | both are kept |
-//! | `restored` | the voters | it is replaced |
+//! | `restored`, and the tables of the voters | the voters | it is replaced |
 //! | `peers`, keys and credentials | the data folder | it is kept |
 //! | `gaps-1`, if the backup is incomplete | the node | it is never unpacked |
 
 use std::collections::BTreeMap;
-use std::io::{self, BufWriter, Read, Write};
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -26,6 +27,8 @@ use crate::fs::new_file::{self, NewFile};
 
 /// Keyed by file name and chunk number, because redb limits the length of a value.
 const FILES: TableDefinition<'_, (&str, u32), &[u8]> = TableDefinition::new("files");
+/// The same for the files of [`restored::TABLES`]. Older releases read all of `files` into memory.
+const TABLES: TableDefinition<'_, (&str, u32), &[u8]> = TableDefinition::new("tables");
 /// With its key, this fills a page of redb whose size is a power of two.
 const CHUNK_BYTES: usize = (256 << 10) - 1_024;
 const PEERS: &str = "peers";
@@ -123,8 +126,14 @@ impl PackedFiles {
         Ok(packed)
     }
 
-    /// Writes the files into the database at `backup`. `note` is the content of `restored`.
-    pub fn add_to(&self, backup: &Path, note: impl Read) -> Result<(), redb::Error> {
+    /// Writes the files into the database at `backup`, with the head and the content of `restored`,
+    /// and the tables of both scopes.
+    pub fn add_to(
+        &self,
+        backup: &Path,
+        (head, note): (NoteHead, impl Read),
+        tables: [Option<&File>; 2],
+    ) -> Result<(), redb::Error> {
         let backup = Database::builder().set_cache_size(CACHE_BYTES).open(backup)?;
         let transaction = database::begin_write(&backup)?;
         {
@@ -134,8 +143,15 @@ impl PackedFiles {
                     files.insert((name.as_str(), number), part)?;
                 }
             }
-            let mut chunks = BufWriter::with_capacity(CHUNK_BYTES, NoteWriter { files, number: 0 });
-            restored::write(note, &mut chunks)?;
+            let mut chunks = ChunkWriter::buffered(files, restored::FILE);
+            restored::write(head, note, &mut chunks)?;
+            chunks.flush()?;
+        }
+        for (name, table) in restored::TABLES.into_iter().zip(tables) {
+            let Some(mut table) = table else { continue };
+            let mut chunks = ChunkWriter::buffered(transaction.open_table(TABLES)?, name);
+            table.rewind()?;
+            io::copy(&mut table, &mut chunks)?;
             chunks.flush()?;
         }
         Ok(transaction.commit()?)
@@ -164,15 +180,25 @@ impl PackedFiles {
     }
 }
 
-/// Stores each write as the next chunk of `restored`.
-struct NoteWriter<'a> {
+/// Stores each write as the next chunk of the file `name`.
+struct ChunkWriter<'a> {
     files: redb::Table<'a, (&'static str, u32), &'static [u8]>,
+    name: &'static str,
     number: u32,
 }
 
-impl Write for NoteWriter<'_> {
+impl<'a> ChunkWriter<'a> {
+    fn buffered(
+        files: redb::Table<'a, (&'static str, u32), &'static [u8]>,
+        name: &'static str,
+    ) -> BufWriter<Self> {
+        BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { files, name, number: 0 })
+    }
+}
+
+impl Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.files.insert((restored::FILE, self.number), bytes).map_err(io::Error::other)?;
+        self.files.insert((self.name, self.number), bytes).map_err(io::Error::other)?;
         self.number += 1;
         Ok(bytes.len())
     }
@@ -182,33 +208,59 @@ impl Write for NoteWriter<'_> {
     }
 }
 
+/// The bytes of the file `name` in `table`, if there is such a file.
+fn chunks_in(
+    backup: &Database,
+    table: TableDefinition<'_, (&'static str, u32), &'static [u8]>,
+    name: &'static str,
+) -> Result<Option<ChunkReader>, redb::Error> {
+    let files = match backup.begin_read()?.open_table(table) {
+        Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
+        files => files?,
+    };
+    if files.get((name, 0))?.is_none() {
+        return Ok(None);
+    }
+
+    let mut number = 0;
+    Ok(Some(ChunkReader::new(move || {
+        let row = files.get((name, number)).map_err(io::Error::other)?;
+        number += 1;
+        Ok(row.map(|row| row.value().to_vec()).unwrap_or_default())
+    })))
+}
+
 /// The bytes of `restored` in `backup`; those of an empty one if it lacks the file.
 fn note_in(backup: &Database) -> Result<ChunkReader, redb::Error> {
-    let files = match backup.begin_read()?.open_table(FILES) {
-        Err(redb::TableError::TableDoesNotExist(_)) => None,
-        files => Some(files?),
-    };
-    let mut number = 0;
-    Ok(ChunkReader::new(move || {
-        let row = files.as_ref().map(|files| files.get((restored::FILE, number)));
-        let row = row.transpose().map_err(io::Error::other)?.flatten();
-        let mut chunk = row.map(|row| row.value().to_vec()).unwrap_or_default();
-        if number == 0 && chunk.is_empty() {
-            restored::write(restored::EMPTY, &mut chunk)?;
-        }
-        number += 1;
-        Ok(chunk)
-    }))
+    if let Some(note) = chunks_in(backup, FILES, restored::FILE)? {
+        return Ok(note);
+    }
+
+    let mut empty = Vec::new();
+    restored::write(NoteHead::default(), restored::EMPTY, &mut empty)?;
+    Ok(ChunkReader::new(move || Ok(std::mem::take(&mut empty))))
 }
 
 /// Verifies the file `restored` in `backup`. Errors name `path`.
 pub(super) fn check_note(backup: &Database, path: &Path) -> Result<NoteHead, StoreError> {
-    restored::check(note_in(backup).map_err(|error| super::damaged(path, &error))?, path)
+    let note = note_in(backup).map_err(|error| super::damaged(path, &error))?;
+    Ok(restored::check(note, path)?.0)
 }
 
-/// Writes that file into `folder`.
+/// Writes that file and the tables into `folder`. The note comes first, because it makes a group
+/// that begins with one of the tables skip epochs and fences.
 pub(super) fn unpack_note(backup: &Database, folder: &Path) -> io::Result<()> {
-    let mut note = note_in(backup).map_err(io::Error::other)?;
-    new_file::remove_leftovers(&folder.join(restored::FILE));
-    new_file::replace_with(&folder.join(restored::FILE), |file| io::copy(&mut note, file).map(drop))
+    unpack_chunks(note_in(backup).map_err(io::Error::other)?, &folder.join(restored::FILE))?;
+    for name in restored::TABLES {
+        if let Some(table) = chunks_in(backup, TABLES, name).map_err(io::Error::other)? {
+            unpack_chunks(table, &folder.join(name))?;
+        }
+    }
+    Ok(())
+}
+
+fn unpack_chunks(chunks: ChunkReader, to: &Path) -> io::Result<()> {
+    new_file::remove_leftovers(to);
+    let mut chunks = BufReader::with_capacity(CHUNK_BYTES, chunks);
+    new_file::replace_with(to, |file| io::copy(&mut chunks, file).map(drop))
 }

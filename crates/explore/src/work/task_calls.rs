@@ -5,6 +5,7 @@ use std::time::Duration;
 use knhk_mesh::tasks::TaskAction::{Cancel, Fail, Finish, NeedsInput, Release, Renew, Retry};
 use knhk_mesh::tasks::{NewTask, Queue, Rate, TaskError, TaskState, Throttle};
 use knhk_mesh_base::future::boxed;
+use knhk_mesh_core::PROTOCOL_VERSION;
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -222,8 +223,9 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
     let managed = MANAGED.lock().clone();
     let mut destroyed = 0;
     for (name, last, ack) in managed {
-        // A backup does not record what was cleared, so an older one can bring the task back.
+        // Under version 7, the backup of a node without a log does not record what was cleared.
         if last.is_none()
+            && agent.plan.layout.protocol < PROTOCOL_VERSION
             && agent.plan.disasters.contains(&Disaster::LostMesh)
             && agent.losses.may_have_diverged_since(ack.asked)
         {

@@ -133,7 +133,7 @@ impl<'a> Ancestors<'a> {
         let added_ms = task.details.added_ms;
 
         // The group began with something that is newer than the task, and yet lacks it. A backup
-        // has no events, and the log of another group may stem from a backup.
+        // without a table has no events, and the log of another group may stem from such a backup.
         let has_events = origin.source.is_some_and(|it| it.group == self.copy.position.group);
         if !has_events && origin.as_of_ms > 0 && added_ms <= origin.as_of_ms {
             return Ok(true);

@@ -158,13 +158,15 @@ pub(super) async fn find_in_group(
 }
 
 /// Merges what `log` has of `region`, and returns what is left; `None` if the copy has not
-/// diverged. Fences and claims come first, because the group goes on granting them.
+/// diverged. Fences and claims come first, because the group goes on granting them. The done claims
+/// count as older by `age`.
 pub(crate) async fn merge_table(
     client: &Client,
     region: &str,
     log: &LogCopy,
     terms: MergeTerms,
     origin: Option<Origin>,
+    age: Duration,
 ) -> Result<Option<Items>, ClaimError> {
     let copy = &log.table;
     if group_knows(client, region, copy.head(), terms).await? {
@@ -173,6 +175,11 @@ pub(crate) async fn merge_table(
 
     let claims = of_claims(region);
     let mut items = copy.done_items(region);
+    items.retain_mut(|item| {
+        let MergeItem::Done { lease, .. } = item else { return true };
+        lease.left = lease.left.saturating_sub(age);
+        !lease.left.is_zero()
+    });
     for names in copy.reopened_claims(region).chunks(PAGE) {
         let query = typed::events(TaskQuery::DoneEvents { names: names.into() });
         items.extend(copy.reopened_items(region, client.task_query(&claims, query).await?));

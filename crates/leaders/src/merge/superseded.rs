@@ -1,6 +1,6 @@
 //! A log that has lost against another one: that of a group which a recovery has replaced, or one
 //! that has diverged from its leader's. It is set aside, merged into the group, and deleted only
-//! once the group has two copies.
+//! once the group has two copies. A restored backup is one more such copy (ADR 0179).
 //!
 //! ```text
 //!   leaders.redb ─► leaders.superseded ─► sending.rs ─► conflicts ─► unmerged.jsonl, a problem
@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_store::restored;
 use knhk_mesh_table::{Decoder, Table};
 use parking_lot::Mutex;
 
@@ -23,19 +24,28 @@ use crate::block_file::BlockFile;
 use crate::context::Context;
 use crate::folder::{LogFolder, stem_of};
 use crate::fs::{aside, blocking, new_file};
-use crate::protocol::copies::Origin;
+use crate::protocol::copies::{LogPosition, Origin};
 use crate::protocol::encode;
 use crate::protocol::merge::MergeTerms;
 use crate::raft::log_copy::LogCopy;
 
 /// The most copies of one scope that wait for their merge. Beyond it, all that the oldest one has
 /// goes to `unmerged.jsonl`.
-pub(crate) const SLOTS: usize = 8;
+const LOG_SLOTS: usize = 8;
+/// Only a restore fills this slot.
+pub(crate) const BACKUP_SLOT: usize = LOG_SLOTS;
+pub(crate) const SLOTS: usize = LOG_SLOTS + 1;
+/// The bytes that are written to a file at once.
+const WRITE_BYTES: usize = 256 << 10;
 
 /// A file in the data folder: a BLAKE3 hash of the rest, the position, and the table.
 fn file_name(scope: Scope, slot: usize) -> String {
     let stem = stem_of(scope);
-    if slot == 0 { format!("{stem}.superseded") } else { format!("{stem}-{slot}.superseded") }
+    match slot {
+        0 => format!("{stem}.superseded"),
+        BACKUP_SLOT => restored::TABLES[scope as usize].into(),
+        _ => format!("{stem}-{slot}.superseded"),
+    }
 }
 
 #[derive(Clone)]
@@ -60,7 +70,7 @@ fn slot_for(slots: &[Option<Saved>; SLOTS], new: &LogCopy) -> usize {
         None => (1, None),
         Some(old) => (2, Some(old.copy.position)),
     };
-    (0..SLOTS).min_by_key(rank).unwrap_or(0)
+    (0..LOG_SLOTS).min_by_key(rank).unwrap_or(0)
 }
 
 /// The diverged copies that wait for their merge.
@@ -99,6 +109,11 @@ impl Superseded {
     /// The copy of the latest group.
     pub(crate) fn latest(&self, scope: Scope) -> Option<Arc<LogCopy>> {
         self.copies(scope).into_iter().max_by_key(|copy| copy.position)
+    }
+
+    /// The position of the restored backup, while it waits.
+    pub(crate) fn backup_position(&self, scope: Scope) -> Option<LogPosition> {
+        self.get(scope, BACKUP_SLOT).map(|saved| saved.copy.position)
     }
 
     /// How many copies were merged since the start.
@@ -176,6 +191,11 @@ fn read_slots(folder: &LogFolder, scope: Scope) -> io::Result<[Option<Saved>; SL
         // If the disk has no room for its blocks, the copy is held in memory.
         match read_file(&path, Some(folder.blocks(scope))).or_else(|_| read_file(&path, None)) {
             Ok(copy) => *slot = copy.map(|copy| Saved { copy: Arc::new(copy), is_merged: false }),
+            // A recovery would begin without the tasks, although the backup still has them.
+            Err(error) if index == BACKUP_SLOT && folder.path.join(restored::FILE).exists() => {
+                let help = "restore the backup again, with --queues";
+                return Err(io::Error::other(format!("{name} cannot be read ({error}): {help}")));
+            }
             Err(error) => {
                 let reason = format!(
                     "The file {name} cannot be read ({error}). It is an earlier copy of the claims \
@@ -201,19 +221,40 @@ fn read_file(path: &Path, blocks: Option<&Arc<BlockFile>>) -> io::Result<Option<
     if blake3::Hasher::new().update_reader((&file).take(len))?.finalize() != hash {
         return Err(io::Error::other("it is damaged"));
     }
-    file.seek(SeekFrom::Start(32))?;
-    let mut from = Decoder::new(file);
-    Ok(Some(LogCopy {
-        position: from.value()?,
-        table: Table::read(&mut from, blocks.map(BlockFile::as_store))?,
-    }))
+    read_copy(&file, blocks).map(Some)
 }
 
-fn write_file(copy: &LogCopy, file: &mut File) -> io::Result<()> {
-    let head = [&[0; 32][..], &encode(&copy.position)].concat();
-    let mut bytes = BufWriter::new(&*file);
-    io::copy(&mut head.chain(copy.table.freeze().whole()), &mut bytes)?;
-    bytes.into_inner()?.seek(SeekFrom::Start(32))?;
+/// Reads what follows the hash, without verifying that.
+pub(crate) fn read_copy(mut file: &File, blocks: Option<&Arc<BlockFile>>) -> io::Result<LogCopy> {
+    file.seek(SeekFrom::Start(32))?;
+    let mut from = Decoder::new(file);
+    Ok(LogCopy {
+        position: from.value()?,
+        table: Table::read(&mut from, blocks.map(BlockFile::as_store))?,
+    })
+}
+
+/// The bytes that follow the hash. They are encoded as they are read.
+pub(crate) fn bytes_of(copy: &LogCopy) -> impl Read + Send + use<> {
+    io::Cursor::new(encode(&copy.position)).chain(copy.table.freeze().whole())
+}
+
+pub(crate) fn write_file(copy: &LogCopy, file: &mut File) -> io::Result<()> {
+    begin_file(file)?;
+    let mut bytes = BufWriter::with_capacity(WRITE_BYTES, &*file);
+    io::copy(&mut bytes_of(copy), &mut bytes)?;
+    bytes.into_inner()?;
+    finish_file(file)
+}
+
+/// Leaves space for the hash in an empty file.
+pub(crate) fn begin_file(file: &mut File) -> io::Result<()> {
+    file.write_all(&[0; 32])
+}
+
+/// Writes the hash of the rest.
+pub(crate) fn finish_file(file: &mut File) -> io::Result<()> {
+    file.seek(SeekFrom::Start(32))?;
     let hash = blake3::Hasher::new().update_reader(&*file)?.finalize();
     file.rewind()?;
     file.write_all(hash.as_bytes())
@@ -221,7 +262,7 @@ fn write_file(copy: &LogCopy, file: &mut File) -> io::Result<()> {
 
 /// The terms for merging `copy` into a group with this `origin`.
 pub(crate) fn terms_of(copy: &LogCopy, origin: Option<Origin>) -> MergeTerms {
-    // A backup does not name its group.
+    // A backup without a table does not name its group.
     let is_shared = |it: &Origin| it.source.is_none_or(|from| from.group == copy.position.group);
     let shared_until_ms = origin.filter(is_shared).map_or(0, |origin| origin.last_added_ms);
     MergeTerms { last_fence: copy.table.last_fence(), adds_unfinished: false, shared_until_ms }
@@ -241,7 +282,7 @@ pub(crate) fn regions_in(context: &Context, scope: Scope, copy: &LogCopy) -> BTr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::copies::{LogPosition, ShortGroupId};
+    use crate::protocol::copies::ShortGroupId;
 
     /// Saves a copy of the group with this epoch. Returns the epochs in all slots.
     fn save(slots: &mut [Option<Saved>; SLOTS], epoch: u16, head: u64) -> Vec<u16> {

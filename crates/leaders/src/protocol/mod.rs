@@ -6,6 +6,7 @@
 
 mod claims;
 pub mod copies;
+pub mod delegation;
 mod groups;
 pub mod held;
 pub(crate) mod raft_log_filter;
@@ -88,6 +89,9 @@ tagged_enum! {
         /// From a member with all rights to one of another region: what that holds there of a node
         /// that is about to be denied.
         HeldInRegion(held: Box<held::HeldQuery>) = 28,
+        /// From a member that may lead to the leader of the group of a region: the position and the
+        /// table of its log, from this byte on. The table is that of the transfer's first request.
+        TablePart { region: String, transfer: u64, offset: u64 } = 29,
     }
 }
 

@@ -147,6 +147,10 @@ pub(crate) fn copy_part(region: String, copy: LogPosition, offset: u64) -> Typed
     typed!(Request::CopyPart { region, copy, offset }, Answer::CopyPart(bytes) => bytes)
 }
 
+pub(crate) fn table_part(region: String, transfer: u64, offset: u64) -> Typed<Vec<u8>> {
+    typed!(Request::TablePart { region, transfer, offset }, Answer::CopyPart(bytes) => bytes)
+}
+
 pub(crate) fn compare_log(group: GroupId, end: LogEnd) -> Typed<LogComparison> {
     typed!(Request::CompareLog { group, end }, Answer::LogComparison(comparison) => *comparison)
 }

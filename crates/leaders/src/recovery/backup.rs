@@ -1,28 +1,41 @@
-//! Saves claims and tasks in a backup, and restores them.
+//! Saves the claims and tasks of a backup (ADR 0179). Each scope takes the first of these:
 //!
 //! ```text
-//!   leader, or the own log ──backup, restore──> file `restored` ──`leaders recover`──> new group
-//!                                                    └── a leader ──> what it lacks
+//!   a leader answers   the own table, if it is current; the leader's table; its tasks, one by one
+//!   none answers       the own table; the tasks of the backup that this node was restored from
 //! ```
+//!
+//! A table is restored as a superseded log, and tasks without one into the file `restored`.
 //!
 //! The mesh may have issued further fences after the backup. So a group that starts from a backup
 //! skips some epochs, and takes the low bits of its first fence from the clock.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::path::Path;
 
-use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_node::protocol::scope_of_region;
 use knhk_mesh_table::Contents;
+use tokio::time::timeout;
 
+use super::table_transfer::{VERSION_OF_TRANSFERS, fetch_table, free_blocks};
 use crate::client::Client;
 use crate::dropped::Dropped;
-use crate::fs::blocking;
+use crate::fs::{blocking, new_file};
 use crate::group::voters::Voters;
 use crate::merge::sending::TaskPages;
-use crate::protocol::ClaimError;
+use crate::merge::superseded::write_file;
+use crate::protocol::files::Content;
 use crate::protocol::settings::Settings;
+use crate::protocol::tasks::Task;
+use crate::protocol::{Announcement, ClaimError, content_of, typed};
+use crate::raft::log_copy::LogCopy;
 use crate::restored::{Note, SavedClaims, SavedTasks};
 
+/// How often a backup tries to get a current table from a leader.
+const TABLE_TRIES: usize = 3;
 /// How many recoveries there may have been since the backup. Each one more would bring fences
 /// closer to 2^53, beyond which JavaScript rounds them.
 const UNKNOWN_EPOCHS: u16 = 4;
@@ -38,40 +51,241 @@ pub enum SaveError {
     Destination(#[from] io::Error),
 }
 
-/// The claims and tasks of the mesh and of the own region; `None` if some are not known here. The
-/// tasks go to the empty file `staging`. `pinned` gets their contents from this node's tables.
-pub async fn save_claims(
+/// A table in a temporary file, in the format of a superseded log. The numbers are about the mesh
+/// and the own region.
+pub struct SavedTable {
+    /// Its bytes.
+    pub file: File,
+    /// The number of its claims.
+    pub claims: u64,
+    /// The number of its placeholders of lost tasks.
+    pub lost: u64,
+    /// The contents that its tasks name and it does not store, each with the node that stored it.
+    pub files: BTreeMap<Content, NodeId>,
+    /// Whether it has the claims and tasks of the own region.
+    decides_region: bool,
+}
+
+impl SavedTable {
+    /// Describes `copy`, which is in `file`. Blocks on the disk.
+    fn of(copy: &LogCopy, file: File, own_region: &str) -> io::Result<SavedTable> {
+        let table = &copy.table;
+        let decides_region = table.decides(own_region);
+        let lost = table.tasks.lost();
+        let mut saved =
+            SavedTable { file, claims: 0, lost, files: BTreeMap::new(), decides_region };
+
+        for region in table.regions() {
+            if !(region.is_empty() || region == own_region && decides_region) {
+                continue;
+            }
+            saved.claims += table.leases_of(&region).len() as u64;
+            for part in table.tasks_of(&region) {
+                for name in part.tasks.iter().flat_map(Task::stored) {
+                    if !table.tasks.contents().contains(&region, &name.hash) {
+                        saved.files.insert(content_of(&name, scope_of_region(&region)), name.node);
+                    }
+                }
+            }
+        }
+        table.tasks.check_store()?;
+        Ok(saved)
+    }
+}
+
+/// The claims and tasks of the mesh and of the own region.
+#[derive(Default)]
+pub struct SavedWork {
+    /// By scope.
+    pub tables: [Option<SavedTable>; 2],
+    /// Those for which there is no table.
+    pub without_table: Option<SavedClaims>,
+    /// The contents of those tasks that were in the tables of this node.
+    pub pinned: Contents,
+    /// Whether some are not known here.
+    pub is_incomplete: bool,
+}
+
+/// Saves the claims and tasks for the backup `to`. Tasks without a table go to the empty file
+/// `staging`.
+pub async fn save_work(
     voters: &Voters,
     client: &Client,
     staging: File,
-    pinned: &mut Contents,
-) -> Result<Option<SavedClaims>, SaveError> {
-    let taken = voters.context().clock.now().0;
-    let mut saved = SavedClaims {
-        taken,
-        leases: Vec::new(),
-        tasks: SavedTasks::create(staging),
-        settings: Vec::new(),
-        failures: Vec::new(),
-    };
+    to: &Path,
+) -> Result<SavedWork, SaveError> {
+    let tasks = SavedTasks::create(staging);
+    let mut saver = Saver { voters, client, to, tasks, work: SavedWork::default() };
     for scope in Scope::ALL {
-        let region = voters.context().region_of(scope);
-        let tasks = saved.tasks.clone();
-        let known = match ask_leader(voters, client, region, taken, tasks, pinned).await? {
-            None => known_here(voters, scope, saved.tasks.clone(), pinned).await?,
-            asked => asked,
-        };
-        // If the region's claims are unknown, still save those of the mesh.
-        let Some(known) = known else { return Ok((scope == Scope::Region).then_some(saved)) };
-        // A stale log must not count as newer than the backups of other nodes.
-        let SavedClaims { taken, leases, tasks, settings, failures } = known;
-        saved.taken = saved.taken.min(taken);
-        saved.leases.extend(leases);
-        saved.settings.extend(settings);
-        saved.failures.extend(failures);
-        saved.tasks = tasks;
+        if !(saver.save_from_leader(scope).await? || saver.save_known_here(scope).await?) {
+            saver.work.is_incomplete = true;
+            break;
+        }
     }
-    Ok(Some(saved))
+    Ok(saver.work)
+}
+
+struct Saver<'a> {
+    voters: &'a Voters,
+    client: &'a Client,
+    to: &'a Path,
+    /// Those of [`SavedWork::without_table`].
+    tasks: SavedTasks,
+    work: SavedWork,
+}
+
+impl Saver<'_> {
+    /// Whether the saved table of the mesh has the claims and tasks of the own region.
+    fn has_region_in_mesh_table(&self) -> bool {
+        self.work.tables[Scope::Mesh as usize].as_ref().is_some_and(|table| table.decides_region)
+    }
+
+    /// Saves all of `scope` that was acknowledged until now. Returns false if no leader answers.
+    async fn save_from_leader(&mut self, scope: Scope) -> Result<bool, SaveError> {
+        let context = self.voters.context();
+        let region = context.region_of(scope);
+        // A table has all that any member may read, so only those that may lead get it.
+        let tries = if context.may_lead().await.unwrap_or(false) { TABLE_TRIES } else { 0 };
+        for _ in 0..tries {
+            let Some(group) = self.client.answering_group(region).await else { return Ok(false) };
+            if group.scope() != scope {
+                if self.has_region_in_mesh_table() {
+                    return Ok(true);
+                }
+                break;
+            }
+
+            if let Some(known) = context.announced(region).filter(|known| known.group == group)
+                && let Some(table) = self.current_table(scope, &known).await?
+            {
+                self.work.tables[scope as usize] = Some(table);
+                return Ok(true);
+            }
+        }
+
+        let (taken, tasks) = (context.clock.now().0, self.tasks.clone());
+        let pinned = &mut self.work.pinned;
+        let asked = ask_leader(self.voters, self.client, region, taken, tasks, pinned).await?;
+        let Some(saved) = asked else { return Ok(false) };
+        self.add_without_table(saved);
+        Ok(true)
+    }
+
+    /// The own table of the `known` group if that catches up, or else the leader's.
+    async fn current_table(
+        &self,
+        scope: Scope,
+        known: &Announcement,
+    ) -> io::Result<Option<SavedTable>> {
+        if let Some(copy) = current_copy(self.voters, scope, known).await {
+            match self.save_copy(copy).await {
+                Ok(table) => return Ok(Some(table)),
+                Err(SaveError::Destination(error)) => return Err(error),
+                Err(SaveError::Source(error)) => {
+                    tracing::warn!(target: "knhk_mesh", %error, "the own tasks cannot be read");
+                }
+            }
+        }
+
+        let context = self.voters.context();
+        if context.common_version().await.unwrap_or(0) < VERSION_OF_TRANSFERS {
+            return Ok(None);
+        }
+        let to = self.to.to_owned();
+        let file = blocking(move || new_file::unnamed(&to)).await?;
+        let fetched = fetch_table(context, scope, known.leader, file).await;
+        let mut table = None;
+        if let Some((copy, file)) = fetched.or_warn("the table of the leader has not arrived") {
+            let region = context.region_of(Scope::Region).to_owned();
+            let described = blocking(move || SavedTable::of(&copy, file, &region)).await;
+            table = described.or_warn("the table of the leader cannot be read");
+        }
+        free_blocks(self.voters, &self.voters.lock(scope).await).await;
+        Ok(table)
+    }
+
+    async fn save_copy(&self, copy: LogCopy) -> Result<SavedTable, SaveError> {
+        let to = self.to.to_owned();
+        let region = self.voters.context().region_of(Scope::Region).to_owned();
+        blocking(move || {
+            let mut file = new_file::unnamed(&to)?;
+            let written = write_file(&copy, &mut file);
+            copy.table.tasks.check_store().map_err(SaveError::Source)?;
+            written?;
+            SavedTable::of(&copy, file, &region).map_err(SaveError::Source)
+        })
+        .await
+    }
+
+    /// Saves `scope` from this node's copies, or from the note of the backup that it came from.
+    /// Returns false if they do not have it.
+    async fn save_known_here(&mut self, scope: Scope) -> Result<bool, SaveError> {
+        let region = self.voters.context().region_of(scope).to_owned();
+        for of in [scope, Scope::Mesh] {
+            if self.work.tables[of as usize].is_none()
+                && let Some(copy) = self.voters.own_copy(of).await.map_err(SaveError::Source)?
+                && copy.table.decides(&region)
+            {
+                self.work.tables[of as usize] = Some(self.save_copy(copy).await?);
+                return Ok(true);
+            }
+        }
+
+        let note = read_note(self.voters).await.or_warn("the restored claims cannot be read");
+        let Some(mut saved) = note.flatten().and_then(|note| note.claims) else {
+            return Ok(self.has_region_in_mesh_table());
+        };
+        let mut tasks = self.tasks.clone();
+        let copy_tasks = move || {
+            for part in saved.tasks.parts_of(&region) {
+                tasks.push(&part.map_err(SaveError::Source)?)?;
+            }
+            saved.leases.retain(|lease| lease.name.region == region);
+            let (settings, failures) = (saved.settings_of(&region), saved.failures_of(&region));
+            Ok::<_, SaveError>(SavedClaims { tasks, settings, failures, ..saved })
+        };
+        let saved = blocking(copy_tasks).await?;
+        self.add_without_table(saved);
+        Ok(true)
+    }
+
+    /// The tasks of `new` were appended to those that were saved before.
+    fn add_without_table(&mut self, new: SavedClaims) {
+        self.tasks = new.tasks.clone();
+        let Some(saved) = &mut self.work.without_table else {
+            self.work.without_table = Some(new);
+            return;
+        };
+
+        // What is stale must not count as newer than the backups of other nodes.
+        saved.taken = saved.taken.min(new.taken);
+        saved.leases.extend(new.leases);
+        saved.settings.extend(new.settings);
+        saved.failures.extend(new.failures);
+        saved.tasks = new.tasks;
+    }
+}
+
+/// The copy of this node's log of the `known` group, once that has all that the leader has now.
+async fn current_copy(voters: &Voters, scope: Scope, known: &Announcement) -> Option<LogCopy> {
+    let context = voters.context();
+    let voter = voters.voter(scope).filter(|voter| voter.log.owner.group == known.group)?;
+    let request = typed::compare_log(known.group.clone(), voter.log.state().end());
+    let limit = 2 * context.settings.failover;
+    let answer = context.handle.ask(known.leader, request, limit).await;
+    let report = answer.or_debug("the leader has not told the end of its log")?.log?;
+    if !report.leads {
+        return None;
+    }
+
+    let mut metrics = voter.raft.metrics();
+    let catch_up = async {
+        while !voter.log.state().contains(report.end) {
+            metrics.changed().await.ok()?;
+        }
+        LogCopy::of(&voter.log)
+    };
+    timeout(limit, catch_up).await.ok()?
 }
 
 /// The claims of `region` at its leader, with its tasks appended to `tasks`.
@@ -131,49 +345,6 @@ async fn settings_and_pages<'a>(
 pub(super) async fn read_note(voters: &Voters) -> io::Result<Option<Note>> {
     let Some(folder) = voters.context().folder.clone() else { return Ok(None) };
     blocking(move || Note::read(&folder.path)).await.map_err(io::Error::other)
-}
-
-/// The same from this node's log, or from the backup that it came from.
-async fn known_here(
-    voters: &Voters,
-    scope: Scope,
-    mut tasks: SavedTasks,
-    pinned: &mut Contents,
-) -> Result<Option<SavedClaims>, SaveError> {
-    let region = voters.context().region_of(scope).to_owned();
-    for of in [scope, Scope::Mesh] {
-        let table = voters.last_table(of).await.map_err(SaveError::Source)?;
-        if table.decides(&region) {
-            let taken = table.changed_ms().unwrap_or(voters.context().clock.now().0);
-            let mut contents = pinned.clone();
-            let save = move || {
-                for part in table.tasks_of(&region) {
-                    tasks.push(&part)?;
-                    contents.pin_from(table.tasks.contents(), &part);
-                }
-                table.tasks.check_store().map_err(SaveError::Source)?;
-                let settings = table.settings_of(&region);
-                let failures = table.tasks.forgotten_failures_in(&region);
-                let leases = table.leases_of(&region);
-                let saved = SavedClaims { taken, leases, tasks, settings, failures };
-                Ok::<_, SaveError>((saved, contents))
-            };
-            let saved;
-            (saved, *pinned) = blocking(save).await?;
-            return Ok(Some(saved));
-        }
-    }
-    let note = read_note(voters).await.or_warn("the restored claims cannot be read");
-    let Some(mut saved) = note.flatten().and_then(|note| note.claims) else { return Ok(None) };
-    saved.leases.retain(|lease| lease.name.region == region);
-    blocking(move || {
-        for part in saved.tasks.parts_of(&region) {
-            tasks.push(&part.map_err(SaveError::Source)?)?;
-        }
-        let failures = saved.failures_of(&region);
-        Ok(Some(SavedClaims { tasks, settings: saved.settings_of(&region), failures, ..saved }))
-    })
-    .await
 }
 
 /// The epoch of a new group, where `next` follows the last one that is known.

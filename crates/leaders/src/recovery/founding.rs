@@ -10,7 +10,7 @@ use super::backup::epoch_after_backup;
 use super::error::FoundError;
 use super::from_saved::add_backup_to;
 use super::report::{Recovery, RecoverySource};
-use super::signing::sign_group;
+use super::signing::{check_epoch_of_copy, sign_group};
 use crate::fs::blocking;
 use crate::group::duties::announcement;
 use crate::group::voters::{LogFault, Voters};
@@ -58,6 +58,7 @@ pub(crate) async fn found(
     };
     // A restored log may be of a later epoch than all announcements that this node has.
     let last = table.epoch().max(position.map_or(0, |position| position.group.epoch));
+    check_epoch_of_copy(context, last, holder).await?;
     let epoch = if table.is_open { epoch.max(last.saturating_add(1)) } else { epoch };
     let epoch = epoch_after_backup(voters, epoch);
     let may_have_forgotten = voters.is_restored() || voters.is_of_fleet();
@@ -73,6 +74,9 @@ pub(crate) async fn found(
         table.start_fences(group.epoch, group.random);
     }
     let (source, as_of_ms) = fall_back_on_backup(voters, &mut table, &group, holder).await?;
+    let is_backup = holder == context.me && position.is_some();
+    let is_backup = is_backup && position == voters.superseded().backup_position(scope);
+    let source = if is_backup { RecoverySource::Backup } else { source };
     let as_of_ms = position.and(table.changed_ms()).unwrap_or(as_of_ms);
     let founded_ms = context.clock.now().0;
     let (last_added_ms, table) =

@@ -10,6 +10,7 @@ mod offers;
 mod payloads;
 pub mod report;
 pub(crate) mod restore;
+mod resumption;
 pub(crate) mod review;
 pub mod signing;
 pub mod table_transfer;
@@ -24,11 +25,8 @@ use parking_lot::Mutex;
 
 use super::client::Client;
 use super::context::Context;
-use super::group::voters::{LogFault, Voters};
+use super::group::voters::Voters;
 use super::members::label;
-use super::raft::log::Log;
-use super::raft::rollback::ask_for_logs;
-use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::protocol::{NodeKey, SeatState, VoterAddress};
 use error::FoundError;
@@ -160,40 +158,5 @@ impl Recoveries {
             voters.into_iter().find(votes).map(|voter| label(view.node, voter.node))
         });
         find.await?
-    }
-
-    /// A copied folder does not vote, because it may lack the end of its log. If it is that of a
-    /// single voter, and a member has that end, it goes on like one whose disk went back.
-    pub(super) async fn resume_copy(self: Arc<Self>, closed: Log) {
-        let scope = closed.owner.group.scope();
-        let own = closed.state().end();
-        if !closed.state().members().voter_ids().eq([closed.owner.id]) {
-            return;
-        }
-        loop {
-            let Ok(reports) = ask_for_logs(&self.context, &closed).await else { return };
-            if !reports.newer_than(own).is_empty() {
-                break;
-            }
-            // A laptop may wake much later.
-            let is_copy = matches!(self.voters.log_fault(scope), Some(LogFault::Copy));
-            if reports.unanswered.is_empty() || !is_copy {
-                return;
-            }
-            tokio::time::sleep(10 * self.context.settings.failover).await;
-        }
-        let voters = &self.voters;
-        let _alone = self.running.lock().await;
-        let mut guard = voters.lock(scope).await;
-        let is_unchanged = matches!(voters.log_fault(scope), Some(LogFault::Copy));
-        if is_unchanged
-            && !voters.is_stopping()
-            && let Some(folder) = &self.context.folder
-            && let opened = Log::open_as_original(folder, scope).await
-            && let Some(Some(log)) = opened.or_warn("the copied log of claims cannot be opened")
-        {
-            guard.set_log_fault(None);
-            guard.resume(log, true).await;
-        }
     }
 }

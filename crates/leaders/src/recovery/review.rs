@@ -8,11 +8,12 @@ use knhk_mesh_base::simulation::{self, Rare};
 use knhk_mesh_core::identity::Scope;
 use tokio::time::timeout;
 
+use super::table_transfer::free_blocks;
 use crate::client::Client;
 use crate::dropped::Dropped;
 use crate::group::voters::Voters;
 use crate::merge::sending::merge_table;
-use crate::merge::superseded::{SLOTS, Saved, regions_in, terms_of};
+use crate::merge::superseded::{BACKUP_SLOT, SLOTS, Saved, regions_in, terms_of};
 use crate::merge::unmerged::Items;
 use crate::protocol::ClaimError;
 use crate::protocol::copies::ShortGroupId;
@@ -59,8 +60,21 @@ struct Left {
 }
 
 /// Merges `copy`. After an error, it has to be tried again.
-async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Left, NotMerged> {
+async fn merge_copy(
+    client: &Client,
+    scope: Scope,
+    copy: &LogCopy,
+    is_backup: bool,
+) -> Result<Left, NotMerged> {
     let context = &client.context;
+    let mut age = Duration::ZERO;
+    if is_backup && !context.is_retired().await {
+        require_announced_leader(client, scope).await?;
+        if let Some(saved_ms) = copy.table.last_batch_ms().or(copy.table.changed_ms()) {
+            age = Duration::from_millis(context.clock.now().0.saturating_sub(saved_ms));
+        }
+    }
+
     let known = context.announced(context.region_of(scope));
     let group = known.as_ref().map(|known| ShortGroupId::of(&known.group));
     let origin = match known {
@@ -68,7 +82,9 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
         _ => None,
     };
     let source = origin.and_then(|origin| origin.source);
-    let is_covered = source.is_some_and(|source| source.covers(&copy.position));
+    // A table before version 4 has no events that would show what its own group has cleared since.
+    let is_old_backup = is_backup && copy.table.head() == 0 && group == Some(copy.position.group);
+    let is_covered = is_old_backup || source.is_some_and(|source| source.covers(&copy.position));
     let terms = terms_of(copy, origin);
     let mut left = Items::new();
     let mut regions = BTreeSet::new();
@@ -78,7 +94,7 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
             regions = regions_in(context, scope, copy);
         }
     } else if !(is_covered && copy.table.head() == 0) {
-        if group < Some(copy.position.group) {
+        if group < Some(copy.position.group) && !may_have_overruled(client, scope).await {
             return Err(NotMerged::UnknownGroup);
         }
         for region in &regions_in(context, scope, copy) {
@@ -87,7 +103,7 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
                 regions.insert(region.clone());
                 continue;
             }
-            match merge_table(client, region, copy, terms, origin).await {
+            match merge_table(client, region, copy, terms, origin, age).await {
                 Ok(Some(some)) => {
                     let unmerged = some.len();
                     tracing::warn!(target: "knhk_mesh", unmerged, "a diverged log was merged");
@@ -111,12 +127,32 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
     Ok(Left { items: left, regions, terms })
 }
 
+/// A restored node first knows only the group of its backup. If a recovery ended while a request
+/// waits, the merge would go to the new group without knowing what that began with.
+async fn require_announced_leader(client: &Client, scope: Scope) -> Result<(), NotMerged> {
+    let region = client.context.region_of(scope);
+    let answering = client.answering_group(region).await.ok_or(ClaimError::Unavailable)?;
+    match client.context.announced(region) {
+        Some(known) if known.group == answering => Ok(()),
+        _ => Err(NotMerged::UnknownGroup),
+    }
+}
+
+/// Whether the announced group has delegates, and works. The copy of a later group is then that of
+/// a delegate to which it has not yielded (ADR 0180), so no later group will come.
+async fn may_have_overruled(client: &Client, scope: Scope) -> bool {
+    let region = client.context.region_of(scope);
+    let Some(known) = client.context.announced(region) else { return false };
+    known.trailer.delegations.chain.is_some()
+        && client.answering_group(region).await == Some(known.group)
+}
+
 async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize) {
     let context = voters.context();
     let superseded = voters.superseded();
     let Some(Saved { copy, is_merged }) = superseded.get(scope, slot) else { return };
     if !is_merged {
-        let merged = merge_copy(client, scope, &copy).await;
+        let merged = merge_copy(client, scope, &copy, slot == BACKUP_SLOT).await;
         if copy.table.tasks.check_store().or_warn("a superseded log cannot be read").is_none() {
             // Its file has a checksum of its own, and gives it new blocks.
             if let Some(folder) = &context.folder {
@@ -144,7 +180,7 @@ async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize
         superseded.count_merge();
     }
     let is_retired = context.is_retired().await;
-    let _guard = voters.lock(scope).await;
+    let guard = voters.lock(scope).await;
     if !superseded.mark_merged(scope, slot, &copy) {
         return;
     }
@@ -158,5 +194,7 @@ async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize
             .remove(scope, slot)
             .await
             .or_warn("a superseded log of claims cannot be deleted");
+        drop(copy);
+        free_blocks(voters, &guard).await;
     }
 }

@@ -107,7 +107,9 @@ impl Mesh {
                 if let (Keys::OfNode, Some(operator)) = (keys, &trust.operator) {
                     pack_admin_pass(&mut files, &folder, operator)?;
                 }
-                files.add_to(new.temporary(), note.content()).map_err(io::Error::other)?;
+                let added =
+                    files.add_to(new.temporary(), (note.head(), note.content()), note.tables());
+                added.map_err(io::Error::other)?;
                 drop((files, staged));
                 // The running node has changed since, so the list of files comes from the backup's
                 // records.

@@ -293,11 +293,13 @@ fn of_copies() -> [(&'static str, Samples); 3] {
     let overdue = Some([3; 32]);
     let learners = Learners { revision: 5, in_sync, behind, overdue };
     let origin = Some(Origin { founded_ms: 3, as_of_ms: 2, last_added_ms: 1, source: Some(copy) });
-    let announced = Announcement { trailer: Trailer { learners, origin }, ..announcement() };
+    let trailer = Trailer { learners, origin, ..Trailer::default() };
+    let announced = Announcement { trailer, ..announcement() };
     let offer = Offer { goes_first: true, copy: Some(copy), announced: Some(announcement()) };
     let requests = vec![
         ("recover", encode(&Request::Recover { region: "eu".into() })),
         ("copy_part", encode(&Request::CopyPart { region: "eu".into(), copy, offset: 300 })),
+        ("table_part", encode(&Request::TablePart { region: "eu".into(), transfer: 7, offset: 9 })),
     ];
     let answers = vec![
         ("offer", encode(&Answer::Offer(offer.into()))),

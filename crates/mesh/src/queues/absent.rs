@@ -170,6 +170,10 @@ impl Saved {
         io::Cursor::new([u8::from(self.was_alone), 0])
     }
 
+    pub(crate) const fn tables(&self) -> [Option<&File>; 2] {
+        [None, None]
+    }
+
     pub(crate) fn for_each_content(&self, _: impl FnMut(Content, NodeId)) -> io::Result<()> {
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_leaders::protocol::tasks::{Part, Task, fingerprint};
 use knhk_mesh_leaders::protocol::{Name, content_of, typed};
-use knhk_mesh_leaders::recovery::backup::{SaveError, save_claims};
+use knhk_mesh_leaders::recovery::backup::{SaveError, SavedTable, save_work};
 use knhk_mesh_leaders::restored::Note;
 use knhk_mesh_node::protocol::files::Content;
 use knhk_mesh_node::protocol::scope_of_region;
@@ -20,29 +20,46 @@ use super::tables::name_in_table;
 use crate::storage::backup::{BackupError, Gaps};
 
 /// What a backup holds besides records and files.
-pub(crate) struct Saved(Note);
+pub(crate) struct Saved {
+    note: Note,
+    tables: [Option<SavedTable>; 2],
+    is_incomplete: bool,
+}
 
 impl Saved {
     /// Notes whether the node is the only member.
     pub(crate) const fn set_alone(&mut self, is_alone: bool) {
-        self.0.was_alone = is_alone;
+        self.note.was_alone = is_alone;
     }
 
     pub(crate) fn head(&self) -> NoteHead {
-        self.0.head()
+        let mut head = self.note.head();
+        for table in self.tables.iter().flatten() {
+            *head.claims.get_or_insert(0) += table.claims;
+        }
+        head
     }
 
     /// The content of the file `restored`.
     pub(crate) fn content(&self) -> impl Read + use<> {
-        self.0.content()
+        self.note.content()
     }
 
-    /// Visits the stored contents of the tasks, each with the node that stored it. Blocks.
+    /// The files with the tables, by scope.
+    pub(crate) fn tables(&self) -> [Option<&File>; 2] {
+        self.tables.each_ref().map(|table| table.as_ref().map(|table| &table.file))
+    }
+
+    /// Visits the contents of the tasks that no saved table stores, each with the node that stored
+    /// it. Blocks.
     pub(crate) fn for_each_content(
         &self,
         mut visit: impl FnMut(Content, NodeId),
     ) -> io::Result<()> {
-        for part in self.0.claims.iter().flat_map(|saved| saved.tasks.parts()) {
+        for (content, node) in self.tables.iter().flatten().flat_map(|table| &table.files) {
+            visit(*content, *node);
+        }
+        for part in self.note.claims.iter().flat_map(|saved| saved.tasks.parts()) {
             let Part { queue, tasks } = part?;
             let scope = scope_of_region(&queue.region);
             for name in tasks.iter().flat_map(Task::stored) {
@@ -67,8 +84,8 @@ impl Pinned {
 }
 
 impl Queues {
-    /// Saves the claims, and the tasks into the empty file `staging`. Errors name the data `folder`
-    /// or the backup `to`.
+    /// Saves the tables, or else the claims, and the tasks into the empty file `staging`. Errors
+    /// name the data `folder` or the backup `to`.
     pub(crate) async fn back_up(
         &self,
         staging: File,
@@ -76,9 +93,8 @@ impl Queues {
         to: &Path,
     ) -> Result<(Saved, Pinned), BackupError> {
         let leaders = &self.leaders;
-        let mut contents = Contents::default();
-        let saved = save_claims(&leaders.voters, &leaders.client, staging, &mut contents).await;
-        let claims = saved.map_err(|error| match error {
+        let saved = save_work(&leaders.voters, &leaders.client, staging, to).await;
+        let work = saved.map_err(|error| match error {
             SaveError::Destination(error) => {
                 BackupError::Io { path: to.into(), reason: error.to_string() }
             }
@@ -88,16 +104,18 @@ impl Queues {
         })?;
 
         let region = leaders.context.region_of(Scope::Region).to_owned();
-        Ok((Saved(Note { was_alone: false, claims }), Pinned { contents, region }))
+        let note = Note { was_alone: false, claims: work.without_table };
+        let saved = Saved { note, tables: work.tables, is_incomplete: work.is_incomplete };
+        Ok((saved, Pinned { contents: work.pinned, region }))
     }
 
     /// The tasks and claims that a backup with `saved` lacks.
     pub(crate) fn gaps(&self, saved: &Saved) -> Gaps {
-        let claims = &saved.0.claims;
         let mut gaps = Gaps::default();
-        gaps.tasks = claims.as_ref().map_or(0, |claims| claims.tasks.lost);
+        gaps.tasks = saved.note.claims.as_ref().map_or(0, |claims| claims.tasks.lost);
+        gaps.tasks += saved.tables.iter().flatten().map(|table| table.lost).sum::<u64>();
         gaps.unmerged = self.leaders.voters.superseded().unmerged.lines();
-        gaps.queues = claims.is_none() && self.knows_voters();
+        gaps.queues = saved.is_incomplete && self.knows_voters();
         gaps
     }
 

@@ -17,6 +17,7 @@ pub(super) fn describe(request: &Request) -> Cow<'static, str> {
         Request::KnowsNoGroup => "confirm that no group exists",
         Request::Recover { .. } => "offer a copy for a recovery",
         Request::CopyPart { .. } => "send a copy for a recovery",
+        Request::TablePart { .. } => "send a table for a backup",
         Request::CompareLog { .. } => "compare logs",
         Request::DiscardLog { .. } => "discard a diverged log",
         Request::HasContents { .. } => "confirm long bodies and results",

@@ -99,6 +99,9 @@ impl Queues {
             Request::CopyPart { region, copy, offset } => {
                 recoveries.on_copy_part(asker.0, &region, copy, offset).await
             }
+            Request::TablePart { region, transfer, offset } => {
+                leaders.table_sender.on_table_part(voters, from, &region, transfer, offset).await
+            }
             Request::CompareLog { group, end } => voters.on_compare_log(&group, end).await,
             Request::DiscardLog { group, voter: id } => {
                 voters.on_discard_log(asker.0, &group, id).await

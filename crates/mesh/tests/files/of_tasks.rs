@@ -1,6 +1,6 @@
 //! Long bodies and results have two copies, and go with their tasks.
 
-use knhk_mesh::tasks::{NewTask, Payload, Purpose, Queue, TaskError};
+use knhk_mesh::tasks::{NewTask, Payload, Purpose, Queue, Stream, TaskError};
 
 use super::*;
 
@@ -104,11 +104,55 @@ async fn a_result_in_the_table_is_read_like_a_file_and_is_in_the_backup_of_any_m
     assert!(guest.files("tasks/q/").await.unwrap()[0].holders.contains(&ada.node_id()));
 
     let contents = bob.back_up_with(site.path("copy"), Keys::Included).await.unwrap();
-    assert_eq!((contents.files, contents.files_missing), (1, 0));
+    assert_eq!((contents.files, contents.files_missing), (0, 0));
     for node in [ada, bob, guest] {
         node.vanish().await;
     }
     backup::restore_with_keys(&site.path("copy"), &site.path("new"), Trust::Newest).unwrap();
     let bob = site.node("new").join().await.unwrap();
     assert!(get(&bob, name).await.unwrap() == content);
+}
+
+#[tokio::test]
+async fn short_files_and_a_short_body_outside_the_table_are_files_after_a_restore() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada")]).await;
+    let queue = queue_of(&ada).await;
+    for seed in 0..20 {
+        ada.put_file(&seed.to_string(), &bytes(6_000, seed)[..], None).await.unwrap();
+    }
+    let mut upload = queue.create_payload(Purpose::Body).await.unwrap();
+    upload.write(&bytes(10_000, 50)).await.unwrap();
+    let body = Payload::File(upload.finish().await.unwrap().file.name);
+    queue.add(NewTask::new(body.clone())).await.unwrap();
+    // No voter fetches output, so only the end of the restore keeps it.
+    let mut attempt = queue.take().in_time().await.unwrap();
+    let (id, fence) = (attempt.task().id.clone(), attempt.task().fence);
+    attempt.write_log(Stream::Stderr, &bytes(9_000, 51)).unwrap();
+    attempt.finish("").await.unwrap();
+    ada.back_up_with(site.path("copy"), Keys::Included).await.unwrap();
+    ada.vanish().await;
+
+    backup::restore_with_keys(&site.path("copy"), &site.path("new"), Trust::Newest).unwrap();
+    let contents = site.path("new").join("restored.contents");
+    let saved = fs::read(&contents).unwrap();
+    for is_repeated in [false, true] {
+        let ada = site.node("new").join().await.unwrap();
+        if !is_repeated {
+            ada.recover_leaders(None).await.unwrap();
+        }
+        eventually(|| async { !contents.exists() }).await;
+
+        let log = ada.queue("q").log(&id, fence, [0, 0]).await.unwrap();
+        assert!(log.stderr.bytes == bytes(9_000, 51));
+        assert!(ada.queue("q").read(&body).await.unwrap() == bytes(10_000, 50));
+        for seed in 0..20 {
+            assert!(get(&ada, &seed.to_string()).await.unwrap() == bytes(6_000, seed));
+        }
+        ada.close().await;
+
+        // As if the process had ended right after it deleted `restored`.
+        fs::remove_dir_all(site.path("new").join("files/mesh-tasks")).unwrap();
+        fs::write(&contents, &saved).unwrap();
+    }
 }

@@ -20,28 +20,28 @@ use super::{claim, seconds};
 const BATCHES: u64 = 20;
 
 /// The folders and the network of one test.
-struct Site {
+pub(super) struct Site {
     root: TempDir,
     net: Network,
-    clock: WallClock,
+    pub(super) clock: WallClock,
 }
 
 impl Site {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Site { root: TempDir::new().unwrap(), net: Network::in_memory(1), clock: virtual_clock() }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
     }
 
-    fn node(&self, number: u8, folder: &str) -> MeshBuilder {
+    pub(super) fn node(&self, number: u8, folder: &str) -> MeshBuilder {
         let node = over(&self.net, number.into()).bind(([10, 0, 0, number], 9_000));
         node.clock(self.clock.clone()).data_dir(self.path(folder))
     }
 
     /// A founder with the backup `older`, and a member.
-    async fn two(&self, grant: Grant) -> [Mesh; 2] {
+    pub(super) async fn two(&self, grant: Grant) -> [Mesh; 2] {
         let ada = started(self.node(1, "ada").found().join().await.unwrap()).await;
         let invitation = ada.invite(grant).await.unwrap();
         let bob = started(self.node(2, "bob").invitation(invitation).join().await.unwrap()).await;
@@ -53,22 +53,24 @@ impl Site {
         [ada, bob]
     }
 
-    async fn restored(&self, number: u8, file: &str) -> Mesh {
+    pub(super) async fn restored(&self, number: u8, file: &str) -> Mesh {
         let folder = format!("from-{file}");
         backup::restore_with_keys(&self.path(file), &self.path(&folder), Trust::AskPeers).unwrap();
         self.node(number, &folder).join().await.unwrap()
     }
 
     /// Restores the founder, and makes it the only voter.
-    async fn recovered(&self, file: &str) -> Mesh {
+    pub(super) async fn recovered(&self, file: &str) -> Mesh {
         let ada = self.restored(1, file).await;
         ada.recover_leaders(None).await.unwrap();
         started(ada).await
     }
 
-    async fn until_restore_ends(&self, file: &str) {
-        let note = self.path(&format!("from-{file}/restored"));
-        eventually(|| async { !note.exists() }).await;
+    pub(super) async fn until_restore_ends(&self, file: &str) {
+        for name in ["restored", "leaders-backup.superseded"] {
+            let path = self.path(&format!("from-{file}/{name}"));
+            eventually(|| async { !path.exists() }).await;
+        }
     }
 }
 
@@ -118,7 +120,7 @@ async fn assert_has_batches_and_throttle(queue: &Queue, failures: u64) {
     assert_eq!(queue.obstacles().await.unwrap().throttle, Throttle::default().concurrency(2));
 }
 
-async fn done_claims(node: &Mesh) -> Vec<String> {
+pub(super) async fn done_claims(node: &Mesh) -> Vec<String> {
     let all = node.claims("").await.unwrap().into_iter();
     all.filter(|claim| claim.state == ClaimState::Done).map(|claim| claim.name).collect()
 }
