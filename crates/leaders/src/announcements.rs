@@ -8,11 +8,18 @@
 //! A node also trusts the voters in its own log, and an announcement that a voter sends it. If the
 //! chain may have a gap, the newest announcement counts, because claims would stop for ever
 //! otherwise.
+//!
+//! Of two groups, the one with the greater id counts. `succession` has the exceptions for a group
+//! that a delegate has begun.
+
+mod chains;
+mod signatures;
+mod succession;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use knhk_mesh_core::config::Settings;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::summary::Roles;
@@ -21,11 +28,17 @@ use knhk_mesh_node::protocol::Group;
 use openraft::RaftMetrics;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::members::{is_gone, reaches};
 use crate::dropped::Dropped;
 use crate::protocol::copies::ShortGroupId;
+use crate::protocol::delegation::Chain;
 use crate::protocol::{self, Announcement, GroupId, NodeKey, SeatState, VoterAddress, VoterId};
+use signatures::Signatures;
+use succession::Succession;
+
+pub(crate) use succession::Verdict;
 
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
@@ -48,7 +61,7 @@ impl Announcement {
 impl Anchor {
     /// Begins a chain at the founder's among the sorted `records` of a group, else at the newest.
     fn first(records: &[Announcement]) -> Option<Anchor> {
-        let of_founder = records.iter().find(|it| it.group.was_founded_by(it.leader));
+        let of_founder = records.iter().find(|it| it.group.was_begun_by(it.leader));
         let last = of_founder.or(records.last())?.clone();
         Some(Anchor { sender: last.leader, last, is_rooted: of_founder.is_some() })
     }
@@ -106,7 +119,7 @@ pub(crate) struct Leader {
 /// What this node knows of all groups.
 pub struct Announcements {
     me: NodeKey,
-    node: Arc<Settings>,
+    signatures: Signatures,
     handle: NodeHandle,
     /// The announcement of each group that this node follows, by its region.
     groups: watch::Sender<BTreeMap<String, Announcement>>,
@@ -115,18 +128,26 @@ pub struct Announcements {
     own_logs: Mutex<[Weak<OwnLog>; 2]>,
     /// What the voters answered when they were last asked.
     pub(crate) seats: Mutex<BTreeMap<VoterId, SeatState>>,
+    /// The chains that the records give to this node, unverified.
+    chains: Mutex<Vec<Chain>>,
+    succession: Mutex<Succession>,
+    /// The announcements whose voters have to be asked for a [`Verdict`].
+    contested: watch::Sender<BTreeSet<Announcement>>,
 }
 
 impl Announcements {
     pub(crate) fn new(node: &Node, handle: NodeHandle) -> Self {
         Announcements {
             me: node.id().0,
-            node: Arc::clone(node.settings()),
+            signatures: Signatures::new(Arc::clone(node.settings())),
             handle,
             groups: watch::Sender::default(),
             anchors: Mutex::default(),
             own_logs: Mutex::default(),
             seats: Mutex::default(),
+            chains: Mutex::default(),
+            succession: Mutex::default(),
+            contested: watch::Sender::default(),
         }
     }
 
@@ -229,25 +250,56 @@ impl Announcements {
         self.announced(&group.region).filter(|known| known.group == *group)
     }
 
-    /// Whether the operator allowed `group`, and no other one has replaced it.
-    pub(crate) fn accepts(&self, group: &GroupId) -> bool {
+    /// Whether the signature of `group` counts, and no other group has replaced it.
+    pub(crate) fn is_possible(&self, group: &GroupId) -> bool {
         match self.announced(&group.region) {
             Some(known) if known.group >= *group => known.group == *group,
-            _ => self
-                .node
-                .genesis
-                .admission_key
-                .is_none_or(|by| group.is_signed(&self.node.mesh, &by)),
+            _ => self.signatures.is_valid(group),
         }
+    }
+
+    /// Whether this node follows `group`, or would on hearing of it. The signature of a delegate is
+    /// not enough for that.
+    pub(crate) fn accepts(&self, group: &GroupId) -> bool {
+        if !self.signatures.is_delegated(group) {
+            return self.is_possible(group);
+        }
+
+        match self.announced(&group.region) {
+            Some(known) => known.group == *group,
+            // The group of the mesh founds the first one of a region.
+            None => self.of_group(&GroupId { region: String::new(), ..group.clone() }).is_some(),
+        }
+    }
+
+    /// Waits until this node accepts `group`, if a delegate has signed it. The first requests of a
+    /// new leader overtake its announcement.
+    pub(crate) async fn await_delegated(&self, group: &GroupId, limit: Duration) {
+        if !self.signatures.is_delegated(group) {
+            return;
+        }
+
+        let mut groups = self.groups.subscribe();
+        let accepted = async { while !self.accepts(group) && groups.changed().await.is_ok() {} };
+        // The caller refuses a group that is not accepted by then.
+        let _ = timeout(limit, accepted).await;
     }
 
     /// Follows an announcement of this node.
     pub fn learn(&self, new: Announcement) {
-        self.anchor_at(new, self.me);
+        if self.is_possible(&new.group) && !self.is_overruled(&new.group) {
+            self.anchor_at(new, self.me);
+        }
     }
 
     /// Follows an announcement that `sender` has sent. Within a group, only its voters are heard.
     pub(super) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
+        if !self.is_possible(&new.group)
+            || (!self.accepts(&new.group) && !self.yields_at_once(&new.group).await)
+        {
+            return;
+        }
+
         let known = self.of_group(&new.group);
         let leader = NodeId(new.leader);
         let is_void =
@@ -263,7 +315,7 @@ impl Announcements {
         let mut anchors = self.anchors.lock();
         let region = last.group.region.clone();
         let is_news = anchors.get(&region).map_or(anchors.len() < MAX_GROUPS, |it| it.last < last);
-        if is_news && self.accepts(&last.group) {
+        if is_news {
             self.publish(&last);
             anchors.insert(region, Anchor { last, sender, is_rooted: true });
         }
@@ -280,15 +332,26 @@ impl Announcements {
     pub async fn read(&self) -> bool {
         let mut sources: Vec<NodeKey> =
             self.anchors.lock().values().flat_map(|it| [it.sender, it.last.leader]).collect();
+        let mut reached = self.groups.borrow().clone();
         let read = self.handle.read(move |view| {
+            reached.retain(|_, known| reaches(view, known.leader) == Some(true));
             sources.retain(|source| view.node.is_excluded(&NodeId(*source)));
             let all = records(view.node);
             let mut retired: Vec<NodeKey> = all.iter().map(|record| record.leader).collect();
             retired.retain(|author| view.node.is_retired(&NodeId(*author)));
-            (all, sources, retired)
+            (all, sources, retired, reached)
         });
-        let Some((mut all, excluded, retired)) = read.await else { return false };
-        all.retain(|record| self.accepts(&record.group));
+        let Some((mut all, excluded, retired, reached)) = read.await else { return false };
+        let reached = reached.into_iter().map(|(region, known)| (region, known.group));
+        self.succession.lock().reached.extend(reached);
+        let chains = all.iter().flat_map(|record| record.trailer.delegations.chains_of(self.me));
+        *self.chains.lock() = chains.collect();
+
+        let chosen = self.choose_successors(&all).await;
+        all.retain(|record| match chosen.get(&record.group.region) {
+            Some(group) => group.as_ref() == Some(&record.group),
+            None => self.accepts(&record.group),
+        });
         let mut newest: BTreeMap<&str, &[Announcement]> = BTreeMap::new();
         for records in all.chunk_by(|a, b| a.group == b.group) {
             let group = &records[0].group;

@@ -69,6 +69,11 @@ pub const fn allows_third_voter(node: &Node) -> bool {
     node.mesh_version() >= 8
 }
 
+/// Whether a member may begin an epoch without an admin. Release 0.1.6 would not follow it.
+pub(crate) const fn allows_delegates(node: &Node) -> bool {
+    node.mesh_version() >= 8
+}
+
 /// What to call a node: see `Mesh::names`.
 pub fn label(node: &Node, key: NodeKey) -> String {
     let id = NodeId(key);

@@ -52,7 +52,6 @@ async fn an_admin_replaces_the_founder_without_its_key() {
     net.kill(cloud.local_addr());
     tokio::time::sleep(Duration::from_secs(20)).await;
 
-    assert!(matches!(bob.recover_leaders(None).await, Err(FoundError::NoOperatorKey)));
     assert!(matches!(bob.invite_admin(Grant::default()).await, Err(InviteError::NotAnInviter)));
     assert!(matches!(deny(&bob, &ada).await, Err(AdmissionError::NotAnAdmin)));
     ada.recover_leaders(None).await.unwrap();

@@ -161,12 +161,12 @@ const RAFT: Crate = Crate {
 const GROUP: Crate = Crate {
     root: "crates/leaders/src/group/mod.rs",
     layers: &[
-        &["choice", "exclusion"],
+        &["choice", "contest", "delegating", "exclusion"],
         &["duties", "regions"],
         &["reconfigurer"],
         &["voters"],
         &["finished_work"],
-        &["bootstrap", "following", "hand_over", "handlers", "rebuild", "repair"],
+        &["bootstrap", "following", "hand_over", "handlers", "repair"],
     ],
     beside: &[],
 };

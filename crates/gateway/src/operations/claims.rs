@@ -451,7 +451,13 @@ async fn start_leaders(
             }
             FoundError::NoOperatorKey => (
                 Code::Denied,
-                "run the command on an admin, or name a copy of operator.key: --key FILE",
+                "run the command on an admin, or name a copy of operator.key: --key FILE. From \
+                 protocol version 8 on, a single voter and its learners can recover without either",
+            ),
+            FoundError::EpochTooHigh { .. } => (
+                Code::Failed,
+                "nothing was changed. Freeze that member, or stop it and move its leaders.* files \
+                 away, and try again",
             ),
             FoundError::Retired => {
                 (Code::Denied, "nothing was changed. Run the command on a member, or join again")

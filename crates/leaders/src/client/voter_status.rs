@@ -14,7 +14,7 @@ use crate::protocol::{NodeKey, Seat, SeatState, VoterAddress, VoterId, typed};
 use crate::timeouts::grace_period;
 
 /// The most voters of a group, during a change of all five. An announcement could name more.
-const MAX_VOTERS: usize = 10;
+pub(crate) const MAX_VOTERS: usize = 10;
 
 /// Polls the status of the voters while requests miss their leader, at most four times per
 /// failover time.

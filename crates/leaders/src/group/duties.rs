@@ -9,6 +9,7 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use tokio::time::sleep;
 
+use super::delegating::Delegator;
 use super::exclusion::{apply_exclusions, excluded_nodes, exclusion_changes};
 use crate::error::Stopped;
 use crate::protocol::{Announcement, Command, Term, VoterAddress};
@@ -51,12 +52,13 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     while until_leading(&voter).await.is_ok() {
         // A leader without followers sends no heartbeats, which would do this.
         voter.hear_leader();
+        voter.context.note_majority(voter.log.owner.group.scope());
         if !voter.is_current() || needs_tick(&voter) {
             voter.propose_best_effort(Command::Tick).await;
         }
         overtake_lost_announcement(&voter).await;
         lag.check(&voter);
-        if is_announcement_due(&voter, announced.as_ref()) {
+        if is_announcement_due(&voter, announced.as_ref()).await {
             announced = announce(&voter).await;
         }
         if excluded.is_none() || exclusions.has_changed().unwrap_or(false) {
@@ -79,8 +81,8 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
 }
 
 /// Whether the group differs from what this voter has `announced` last.
-fn is_announcement_due(voter: &Voter, announced: Option<&Announcement>) -> bool {
-    let Some(new) = announcement(voter) else { return false };
+async fn is_announcement_due(voter: &Voter, announced: Option<&Announcement>) -> bool {
+    let Some(new) = announcement_with_delegates(voter).await else { return false };
     match announced {
         // Until a change of the voters is committed, the group still needs the old ones. Who saw
         // three voters by then could stop the first, and with it the group. A new leader cannot
@@ -92,7 +94,7 @@ fn is_announcement_due(voter: &Voter, announced: Option<&Announcement>) -> bool 
 
 /// Announces the group now. Returns `None` if the voter does not lead or its node cannot write.
 pub(crate) async fn announce(voter: &Voter) -> Option<Announcement> {
-    let new = announcement(voter)?;
+    let new = announcement_with_delegates(voter).await?;
     let announcing =
         voter.context.handle.announce_group(new.group.scope(), new.clone(), order_voters);
     let (is_written, told) = announcing.await?;
@@ -137,10 +139,33 @@ fn needs_tick(voter: &Voter) -> bool {
     times.is_some_and(|(expiry, last)| last.elapsed() >= expiry.min(TICK_EVERY))
 }
 
+/// The announcement of a leader, with links for those who are its delegates now.
+async fn announcement_with_delegates(voter: &Voter) -> Option<Announcement> {
+    let context = &voter.context;
+    let delegator = Delegator::read(context, &voter.log.owner.group.region).await;
+
+    let mut new = announcement(voter)?;
+    let delegations = delegator.map(|it| it.delegations(context, &new)).unwrap_or_default();
+    if delegations != new.trailer.delegations {
+        new.trailer.delegations = delegations;
+        new.trailer.learners.revision = new.trailer.learners.revision.saturating_add(1);
+    }
+    Some(new)
+}
+
+/// The announcement of a leader, with the delegates of the last one.
 pub(crate) fn announcement(voter: &Voter) -> Option<Announcement> {
     let vote = voter.leads()?;
     if !voter.log.state().table.is_open {
         return None;
+    }
+
+    let mut trailer = trailer(voter);
+    // The learners of a lost voter stay delegates. One of them may have recovered the group too.
+    if let Some(last) = voter.context.announced(&voter.log.owner.group.region)
+        && last.voters.len() == 1
+    {
+        trailer.delegations = last.trailer.delegations;
     }
 
     let members = voter.members();
@@ -151,7 +176,7 @@ pub(crate) fn announcement(voter: &Voter) -> Option<Announcement> {
         index: members.log_id().map_or(0, |id| id.index),
         leader: voter.context.me,
         voters: members.voter_ids().filter_map(with_node).collect(),
-        trailer: trailer(voter),
+        trailer,
     })
 }
 

@@ -8,6 +8,7 @@ use knhk_mesh_core::summary::Roles;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use super::contest::ask_rivals;
 use super::exclusion::exclusion_changes;
 use super::voters::{ScopeGuard, Voters};
 use crate::dropped::Dropped;
@@ -22,6 +23,14 @@ const READ_EVERY: Duration = Duration::from_millis(20);
 const RETIRE_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
+    tokio::select! {
+        biased;
+        () = follow(voters, announced) => {}
+        () = ask_rivals(voters.context(), announced) => {}
+    }
+}
+
+async fn follow(voters: &Voters, announced: &Notify) {
     let context = voters.context();
     let mut told = Roles::default();
     let mut reported = Vec::new();
@@ -52,8 +61,8 @@ pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
     }
 }
 
-/// Deletes the voter of `scope` if a newer group has replaced its group, or if its group has
-/// replaced this voter.
+/// Deletes the voter of `scope` if another group has replaced or overruled its group, or if its
+/// group has replaced this voter.
 async fn retire(voters: &Voters, scope: Scope) {
     let mut guard = voters.lock(scope).await;
     let Some(voter) = voters.voter(scope) else { return remove_unused_file(voters, &guard).await };
@@ -79,7 +88,8 @@ async fn retire(voters: &Voters, scope: Scope) {
         && !may_be_needed
         && !is_needed_copy
         && (is_unused || is_second_leader);
-    if !is_replaced && known.group <= owner.group {
+    let is_overruled = voters.context().announcements.is_overruled(&owner.group);
+    if !is_replaced && !is_overruled && known.group <= owner.group {
         return;
     }
 
@@ -98,6 +108,9 @@ async fn retire(voters: &Voters, scope: Scope) {
     };
 
     guard.stop_voter().await;
+    if is_overruled {
+        voters.context().announcements.withdraw(&owner.group).await;
+    }
     if has_to_be_kept && let Err(error) = guard.set_aside(&voter.log).await {
         tracing::warn!(target: "knhk_mesh", %error, "a superseded log cannot be saved");
     } else if let Some(folder) = &voters.context().folder {

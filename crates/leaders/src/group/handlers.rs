@@ -60,6 +60,10 @@ impl Voters {
     /// A leader asks this node to keep a log for `group`.
     pub async fn on_join(&self, from: NodeKey, group: GroupId) -> Result<Answer, RefusalCause> {
         let scope = group.scope();
+        self.context()
+            .announcements
+            .await_delegated(&group, self.context().settings.failover)
+            .await;
         // The group of an interrupted recovery yields, whatever its epoch.
         let no_import = self.try_lock_founding(scope);
         let may_replace = self.voter(scope).is_none_or(|voter| {

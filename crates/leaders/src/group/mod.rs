@@ -3,13 +3,14 @@
 
 pub mod bootstrap;
 mod choice;
+mod contest;
+mod delegating;
 pub(crate) mod duties;
 mod exclusion;
 pub mod finished_work;
 pub(crate) mod following;
 pub mod hand_over;
 mod handlers;
-pub(crate) mod rebuild;
 mod reconfigurer;
 mod regions;
 pub(crate) mod repair;

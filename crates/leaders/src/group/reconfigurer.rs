@@ -182,8 +182,7 @@ impl Reconfigurer {
         let found = self.voter.context.handle.read(move |view| {
             let mut nodes = view.node.store(Scope::Mesh).authors().copied().chain([view.node.id()]);
             let group = &voter.log.owner.group;
-            let knows_founder =
-                cached.unwrap_or_else(|| nodes.any(|id| group.was_founded_by(id.0)));
+            let knows_founder = cached.unwrap_or_else(|| nodes.any(|id| group.was_begun_by(id.0)));
             (candidates::candidates(view, &voter, knows_founder), knows_founder)
         });
         let (mut candidates, knows_founder) = found.await.ok_or(Stopped)?;

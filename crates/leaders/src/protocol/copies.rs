@@ -4,6 +4,7 @@
 use openraft::{LogId, StoredMembership};
 use serde::{Deserialize, Serialize};
 
+use super::delegation::Delegations;
 use super::merge::EventId;
 use super::{Announcement, GroupId, NodeKey, VoterId};
 
@@ -14,6 +15,9 @@ pub struct Trailer {
     pub learners: Learners,
     /// How the group came to be.
     pub origin: Option<Origin>,
+    /// Who may begin an epoch without an admin. It is empty before protocol version 8.
+    #[serde(with = "trailer")]
+    pub delegations: Delegations,
 }
 
 /// The members that follow the log of a single voter.
@@ -123,18 +127,24 @@ pub struct LogComparison {
     pub announced: Option<Announcement>,
 }
 
-/// Encodes an empty [`Trailer`] as no bytes, and decodes missing bytes as an empty one. That works
-/// only at the end of a message.
+/// Encodes an empty [`Trailer`], or its last field, as no bytes, and decodes missing bytes as an
+/// empty one. That works only at the end of a message.
 pub(super) mod trailer {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::Trailer;
-
-    pub(crate) fn serialize<S: Serializer>(trailer: &Trailer, to: S) -> Result<S::Ok, S::Error> {
-        if *trailer == Trailer::default() { to.serialize_unit() } else { trailer.serialize(to) }
+    pub(crate) fn serialize<T, S>(trailer: &T, to: S) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + Default + PartialEq,
+        S: Serializer,
+    {
+        if *trailer == T::default() { to.serialize_unit() } else { trailer.serialize(to) }
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Trailer, D::Error> {
-        Ok(Trailer::deserialize(from).unwrap_or_default())
+    pub(crate) fn deserialize<'de, T, D>(from: D) -> Result<T, D::Error>
+    where
+        T: Deserialize<'de> + Default,
+        D: Deserializer<'de>,
+    {
+        Ok(T::deserialize(from).unwrap_or_default())
     }
 }

@@ -127,10 +127,11 @@ fn max_lag(voter: &Voter) -> Duration {
 /// The end of the announcement. Each leader passes on the origin that it has heard.
 pub(crate) fn trailer(voter: &Voter) -> Trailer {
     let known = voter.context.announcements.of_group(&voter.log.owner.group);
-    let Trailer { learners: before, origin } = known.map(|it| it.trailer).unwrap_or_default();
+    let Trailer { learners: before, origin, delegations } =
+        known.map(|it| it.trailer).unwrap_or_default();
     let mut learners = Learners { revision: before.revision, ..copies(voter) };
     learners.revision = before.revision.saturating_add((learners != before).into());
-    Trailer { learners, origin: voter.log.owner.source.origin().or(origin) }
+    Trailer { learners, origin: voter.log.owner.source.origin().or(origin), delegations }
 }
 
 /// Keeps the set of learners in sync up to date, until the voter stops.

@@ -14,7 +14,8 @@ pub enum FoundError {
     /// A majority of the voters works.
     #[error("the voters are healthy, so there is nothing to recover")]
     Works,
-    /// The mesh has an operator's key, it was not given, and this node is no admin.
+    /// The mesh has an operator's key, it was not given, and this node is no admin. Nor has a
+    /// single voter made it a delegate, or the delegates have used up their epochs.
     #[error("only an admin or the operator's key of this mesh can start a group of voters")]
     NoOperatorKey,
     /// The pass of this node does not allow it to lead.
@@ -50,4 +51,15 @@ pub enum FoundError {
     /// This node was retired. Its group would compete with that of the members.
     #[error("this node was retired, and is not a member of the mesh")]
     Retired,
+    /// The newest copy is forged or damaged. A group that began with it would leave too few epochs.
+    #[error(
+        "the copy on {member} claims epoch {epoch}, which no recovery of this mesh has reached"
+    )]
+    #[non_exhaustive]
+    EpochTooHigh {
+        /// The name of the member that has the copy.
+        member: String,
+        /// The epoch of the copy.
+        epoch: u16,
+    },
 }

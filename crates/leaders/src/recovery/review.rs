@@ -94,7 +94,7 @@ async fn merge_copy(
             regions = regions_in(context, scope, copy);
         }
     } else if !(is_covered && copy.table.head() == 0) {
-        if group < Some(copy.position.group) && !may_have_overruled(client, scope).await {
+        if group < Some(copy.position.group) && !may_have_overruled(client, scope, group).await {
             return Err(NotMerged::UnknownGroup);
         }
         for region in &regions_in(context, scope, copy) {
@@ -138,12 +138,13 @@ async fn require_announced_leader(client: &Client, scope: Scope) -> Result<(), N
     }
 }
 
-/// Whether the announced group has delegates, and works. The copy of a later group is then that of
-/// a delegate to which it has not yielded (ADR 0180), so no later group will come.
-async fn may_have_overruled(client: &Client, scope: Scope) -> bool {
+/// Whether `group` is announced, has delegates, and works. The copy of a later group is then that
+/// of a delegate to which it has not yielded (ADR 0180), so no later group will come.
+async fn may_have_overruled(client: &Client, scope: Scope, group: Option<ShortGroupId>) -> bool {
     let region = client.context.region_of(scope);
     let Some(known) = client.context.announced(region) else { return false };
-    known.trailer.delegations.chain.is_some()
+    group == Some(ShortGroupId::of(&known.group))
+        && known.trailer.delegations.chain.is_some()
         && client.answering_group(region).await == Some(known.group)
 }
 

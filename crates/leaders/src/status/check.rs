@@ -196,15 +196,8 @@ impl Diagnostics {
         }
         voters.sort_by(|a, b| (!a.is_self, &a.name).cmp(&(!b.is_self, &b.name)));
         let recover = |at: &VoterView| {
+            let key = self.advice_on_key(view, scope, at.is_self);
             let scope = if scope == Scope::Region { " --scope region" } else { "" };
-            let key = match (self.context.node.genesis.admission_key, at.is_self) {
-                (Some(_), true) if view.node.is_admin(&view.node.id()) => "",
-                (Some(_), true) if view.trust().operator.is_none() => {
-                    ", with `--key` and a copy of operator.key"
-                }
-                (Some(_), false) => ", with `--key` unless it is an admin or has operator.key",
-                _ => "",
-            };
             format!("run `knhk-mesh leaders recover --yes{scope}` on {}{key}", at.name)
         };
         let is_offline = !view.links().any(|link| reaches(view, link.node().0) == Some(true));
@@ -228,6 +221,30 @@ impl Diagnostics {
             );
         }
         obstacle
+    }
+
+    /// What a recovery of `scope` needs at this node, or else at one of the voters.
+    fn advice_on_key(&self, view: &NodeView<'_>, scope: Scope, is_here: bool) -> &'static str {
+        if self.context.node.genesis.admission_key.is_none() {
+            return "";
+        }
+
+        let region = self.context.region_of(scope);
+        let has_delegates = self.context.announced(region).is_some_and(|known| {
+            known.voters.len() == 1 && known.trailer.delegations.chain.is_some()
+        });
+        let needs_no_key = view.node.is_admin(&view.node.id())
+            || view.trust().operator.is_some()
+            || self.context.announcements.chain_to_recover(view.node, region).is_some();
+        match (is_here, has_delegates) {
+            (true, _) if needs_no_key => "",
+            (true, true) => {
+                ", with `--key` and a copy of operator.key. A learner of the voter needs no key"
+            }
+            (true, false) => ", with `--key` and a copy of operator.key",
+            (false, true) => "",
+            (false, false) => ", with `--key` unless it is an admin or has operator.key",
+        }
     }
 
     /// The error of the disk that keeps this node from voting in the group of `scope`.

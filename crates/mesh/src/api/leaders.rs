@@ -82,6 +82,9 @@ impl Mesh {
     /// answers has a working leader. New fences are greater than all old ones. If another member
     /// recovers the group at the same time, only one of the two starts it, and both succeed.
     ///
+    /// `operator` is needed unless this node holds that key, is an admin, or from protocol version
+    /// 8 on, is the single voter of the group or one of its learners.
+    ///
     /// # Errors
     /// Fails while the group works for any member, if this node may not lead or lacks the key, if
     /// its disk fails, or if the transfer of the newest copy breaks off.

@@ -91,7 +91,8 @@ pub(crate) struct Leaders {
     /// For `merge`: an unmerged.jsonl, or the data folder that has it
     #[arg(required_if_eq("action", "merge"))]
     path: Option<PathBuf>,
-    /// File of the operator's key; an admin needs none [default: operator.key in the data folder]
+    /// File of the operator's key; an admin needs none, nor does a single voter or its learner to
+    /// recover [default: operator.key in the data folder]
     #[arg(long, value_name = "FILE", requires = "action")]
     key: Option<PathBuf>,
     /// Accept the risks of recovering

@@ -116,9 +116,21 @@ impl Voter {
             return false;
         }
 
-        // Raft refuses a deposed leader, and a single voter compares the logs of its learners.
+        // Raft refuses a deposed leader.
         let is_current = vote >= self.raft.metrics().borrow().vote;
-        is_current && self.is_voter() && self.members().voter_ids().count() > 1
+        if !is_current {
+            return false;
+        }
+
+        let voters = self.members().voter_ids().count();
+        if self.is_voter() {
+            return voters > 1;
+        }
+
+        // A single voter compares the logs of its learners, but its successor does not know that
+        // one is left. That leader has another term.
+        let last = self.log.state().last_log_id();
+        voters == 1 && last.is_some_and(|last| last.leader_id != vote.leader_id)
     }
 
     /// Whether this log has committed entries that `leader` lacks. Raft rules that out, unless the
@@ -316,6 +328,7 @@ impl Voter {
         if has_quorum && theirs >= metrics.vote {
             self.timers.lock().elections = 0;
             self.hear_leader();
+            self.context.note_majority(self.log.owner.group.scope());
         }
         // The leader must not count on a voter that stores nothing.
         if self.is_stalled() {
