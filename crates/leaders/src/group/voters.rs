@@ -12,7 +12,7 @@ use knhk_mesh_base::background::Failure;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{Encoded, Frozen, Table, Tasks};
 use parking_lot::Mutex;
-use tokio::sync::{MutexGuard, Notify, mpsc, watch};
+use tokio::sync::{MutexGuard, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -30,7 +30,7 @@ use crate::raft::voter::Voter;
 use crate::refusal::RefusalCause;
 use crate::server::Service;
 
-pub(crate) use guard::ScopeGuard;
+pub(crate) use guard::{NewLog, ScopeGuard};
 
 /// Why a log of this node does not vote.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ pub enum LogFault {
     Disk { group: GroupId, why: String },
     /// After such an error, its file was gone. It may return with its disk.
     Missing(GroupId),
-    /// A task of its voter has panicked, which says nothing about the disk.
+    /// Its voter restarts after a panic, or with a newer log. That says nothing about the disk.
     Internal(GroupId),
 }
 
@@ -85,7 +85,6 @@ pub struct Voters {
     /// The last damage that a running voter has found in its tasks, and its time.
     last_damage: Mutex<Option<(String, Instant)>>,
 
-    is_stopping: AtomicBool,
     is_crashing: AtomicBool,
     has_stopped: watch::Sender<bool>,
     is_restored: AtomicBool,
@@ -100,7 +99,7 @@ struct ScopeState {
     running: Mutex<Option<Arc<RunningVoter>>>,
     log_fault: Mutex<Option<LogFault>>,
 
-    log_was_set_aside: Notify,
+    log_changes: watch::Sender<()>,
     founding: tokio::sync::Mutex<()>,
     exclusive: tokio::sync::Mutex<Exclusive>,
     outgoing: Mutex<Option<Outgoing>>,
@@ -128,7 +127,6 @@ impl Voters {
             superseded,
             last_failure: Mutex::default(),
             last_damage: Mutex::default(),
-            is_stopping: AtomicBool::new(false),
             is_crashing: AtomicBool::new(false),
             has_stopped: watch::Sender::new(false),
             is_restored: AtomicBool::new(is_restored),
@@ -187,15 +185,10 @@ impl Voters {
 
     /// Stops all voters for good.
     pub(crate) async fn stop(&self) {
-        self.is_stopping.store(true, Relaxed);
         for scope in Scope::ALL {
             self.lock(scope).await.stop_voter().await;
         }
         self.has_stopped.send_replace(true);
-    }
-
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.is_stopping.load(Relaxed)
     }
 
     /// A drill kills the node, so from now on its logs are not closed cleanly.
@@ -214,9 +207,9 @@ impl Voters {
         self.state(scope).log_fault.lock().clone()
     }
 
-    /// Waits until a damaged log of `scope` is set aside, unless one was since the last call.
-    pub(super) async fn until_log_is_set_aside(&self, scope: Scope) {
-        self.state(scope).log_was_set_aside.notified().await;
+    /// Changes when a voter of `scope` starts, or its log turns out to be a copy or damaged.
+    pub(crate) fn log_changes(&self, scope: Scope) -> watch::Receiver<()> {
+        self.state(scope).log_changes.subscribe()
     }
 
     /// The last failure for which a voter was restarted, and its time.
@@ -297,25 +290,7 @@ impl Voters {
             // The group may need this log for its majority.
             return Err(io::Error::other("the voter waits for its disk, or restarts"));
         }
-        let replaced = guard.own_log().await?;
-        guard.stop_voter().await;
-        if let Some(log) = replaced {
-            log.close().await;
-            if log.owner.group != group {
-                guard.set_aside(&log).await?;
-            }
-        }
-        guard.save_salvage(&group, source).await?;
-        let log = Log::create(
-            self.context.folder.as_ref(),
-            group,
-            self.context.random(),
-            inherited,
-            source,
-        )
-        .await?;
-        guard.set_log_fault(None);
-        guard.start_voter(log).await
+        guard.replace_log(NewLog::NewSeat { group, inherited, source }).await
     }
 
     /// The claims and tasks of `scope` that this node has, also in a log that does not vote.

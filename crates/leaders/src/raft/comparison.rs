@@ -54,7 +54,7 @@ impl Comparison {
         }
     }
 
-    pub(super) fn is_asking(&self) -> bool {
+    pub(crate) fn is_asking(&self) -> bool {
         *self.stage.borrow() == Stage::Asking
     }
 
@@ -66,7 +66,7 @@ impl Comparison {
     }
 
     /// The copies have answered, or their time is up.
-    pub(super) fn end_asking(&self) {
+    pub(crate) fn end_asking(&self) {
         self.stage.send_replace(Stage::Electing);
     }
 

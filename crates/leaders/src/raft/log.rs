@@ -3,6 +3,7 @@
 //! The log has a file of its own, so that writes of records never delay it.
 
 mod archive;
+mod continuation;
 mod damaged;
 mod file;
 mod history;
@@ -44,6 +45,7 @@ use crate::protocol::copies::{LogPosition, Origin};
 use crate::protocol::snapshot::SnapshotData;
 use crate::protocol::{self, Command, GroupId, NodeKey, Outcome, Types, VoterId};
 use archive::Archive;
+pub(crate) use continuation::Continuation;
 pub(crate) use damaged::{DamagedLog, Found, mark_replaced};
 pub use file::FILES;
 pub(crate) use file::remove;
@@ -445,7 +447,8 @@ impl RaftSnapshotBuilder<Types> for Log {
             (state.applied.clone(), Arc::new(state.table.freeze()))
         };
         meta.snapshot_id = format!("{:?}", meta.last_log_id);
-        self.keep_snapshot(&meta, Arc::clone(&table)).await.map_err(|error| failed(&error))?;
+        let kept = self.keep_snapshot(&meta, Arc::clone(&table), Vec::new()).await;
+        kept.map_err(|error| failed(&error))?;
         Ok(Snapshot { meta, snapshot: Box::new(SnapshotData::Table(table)) })
     }
 }
@@ -529,7 +532,7 @@ impl RaftStateMachine<Types> for Log {
         let table = installed.await.map_err(|error| self.state().fail(&error))?;
         *self.receiving.lock() = Receiving::default();
         simulation::reached(Rare::InstalledSnapshot);
-        self.keep_snapshot(meta, table).await.map_err(|error| failed(&error))
+        self.keep_snapshot(meta, table, Vec::new()).await.map_err(|error| failed(&error))
     }
 
     async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {

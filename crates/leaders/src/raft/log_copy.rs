@@ -68,6 +68,23 @@ pub(crate) enum FetchError {
     NotStored(#[from] io::Error),
 }
 
+/// The newest of the `offered` copies that arrives, and the node that had it.
+pub(crate) async fn fetch_newest(
+    context: &Context,
+    scope: Scope,
+    mut offered: Vec<(LogPosition, NodeKey)>,
+) -> Result<Option<(LogCopy, NodeKey)>, FetchError> {
+    offered.sort_unstable();
+    let mut first_failure = None;
+    while let Some((position, node)) = offered.pop() {
+        match fetch_copy(context, scope, node, position).await {
+            Ok(table) => return Ok(Some((LogCopy { position, table }, node))),
+            Err(error) => first_failure = first_failure.or(Some(error)),
+        }
+    }
+    first_failure.map_or(Ok(None), Err)
+}
+
 /// The table of the log on `node`, unless that has moved on from `position`.
 pub(crate) async fn fetch_copy(
     context: &Context,

@@ -4,35 +4,28 @@
 //! ```text
 //!   the other log          at the start                 later
 //!   is a part of this one  gets the entries             the same
-//!   continues this one     replaces this one            has diverged by then
+//!   continues this one     replaces it (resumption.rs)  has diverged by then
 //!   has diverged           is merged and replaced       the same
 //!   has later voters       wins, and this one is merged the same
 //! ```
 
 use std::collections::BTreeSet;
-use std::io;
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_node::node_task::NodeView;
 use openraft::raft::AppendEntriesRequest;
-use openraft::{Snapshot, StoredMembership, Vote};
+use openraft::{StoredMembership, Vote};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::learners::COPIES;
-use super::log::{Log, Meta};
-use super::log_copy::fetch_copy;
 use super::voter::Voter;
 use crate::context::Context;
-use crate::dropped::Dropped;
 use crate::error::Stopped;
-use crate::fs::blocking;
 use crate::members::{is_gone, reaches};
-use crate::protocol::copies::{LogComparison, LogEnd, LogPosition, LogReport};
-use crate::protocol::snapshot::SnapshotData;
+use crate::protocol::copies::{LogComparison, LogEnd, LogReport};
 use crate::protocol::{Command, GroupId, NodeKey, RequestError, VoterId, typed};
 
 /// How long a voter waits for the other copies after its start.
@@ -47,20 +40,14 @@ const RETRY: Duration = Duration::from_millis(100);
 pub(crate) struct Reports {
     answers: Vec<(NodeKey, Option<LogReport>)>,
     pub(crate) unanswered: BTreeSet<NodeKey>,
+    /// The members that the log or an announcement names.
+    named: BTreeSet<NodeKey>,
 }
 
 impl Reports {
     /// The logs of those members that have one.
     pub(crate) fn logs(&self) -> impl Iterator<Item = (NodeKey, &LogReport)> {
         self.answers.iter().filter_map(|(node, log)| Some((*node, log.as_ref()?)))
-    }
-
-    /// The logs that continue the one that ends at `own`, the newest first.
-    pub(crate) fn newer_than(&self, own: LogEnd) -> Vec<(NodeKey, &LogReport)> {
-        let newer = self.logs().filter(|(_, log)| log.contains_other && log.end.last > own.last);
-        let mut newer = Vec::from_iter(newer);
-        newer.sort_by_key(|(_, log)| std::cmp::Reverse(log.end.last));
-        newer
     }
 }
 
@@ -133,15 +120,8 @@ async fn await_reply(context: &Context, node: NodeKey, group: &GroupId, own: Log
     }
 }
 
-/// Asks all members that may have a copy of `log`, until each has answered or is gone, or the time
-/// is up.
-pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Result<Reports, Stopped> {
-    let own = log.state().end();
-    let members = log.state().members();
-    ask_copy_holders(context, &log.owner.group, own, &members).await
-}
-
-/// The same for a log of `group` that ends at `own`, and names these `members`.
+/// Asks all members that may have a copy of the log of `group`, until each has answered or is gone,
+/// or the time is up. The own log ends at `own`, and names these `members`.
 pub(crate) async fn ask_copy_holders(
     context: &Arc<Context>,
     group: &GroupId,
@@ -149,18 +129,18 @@ pub(crate) async fn ask_copy_holders(
     members: &StoredMembership<VoterId, NodeKey>,
 ) -> Result<Reports, Stopped> {
     let deadline = Instant::now() + MAX_WAIT.min(5 * context.settings.failover);
-    let mut named = BTreeSet::from_iter(members.nodes().map(|(_, node)| *node));
-    let mut reports = Reports::default();
+    let named = BTreeSet::from_iter(members.nodes().map(|(_, node)| *node));
+    let mut reports = Reports { named, ..Reports::default() };
     let mut asked = JoinSet::new();
     loop {
         context.announcements.read().await;
         if let Some(known) = context.announced(&group.region) {
-            named.extend(known.voter_nodes());
+            reports.named.extend(known.voter_nodes());
             let learners = known.trailer.learners;
-            named.extend(learners.in_sync.into_iter().chain(learners.behind));
+            reports.named.extend(learners.in_sync.into_iter().chain(learners.behind));
         }
         let of = group.clone();
-        let named = named.clone();
+        let named = reports.named.clone();
         for node in
             context.handle.read(move |view| copy_holders(view, &of, named)).await.ok_or(Stopped)?
         {
@@ -181,29 +161,33 @@ pub(crate) async fn ask_copy_holders(
     }
 }
 
-/// Compares the log of a single voter with the copies, goes on from the newest, and begins a term.
-pub(crate) async fn at_start(voter: Arc<Voter>) {
+/// Waits until a member that may have a copy and has not answered may be online, or until one that
+/// has answered is offline. Asking again could bring other `reports` then.
+pub(crate) fn until_holders_change<'a>(
+    context: &'a Context,
+    group: &GroupId,
+    reports: &Reports,
+) -> impl Future<Output = ()> + use<'a> {
+    let (group, named) = (group.clone(), reports.named.clone());
+    let answered = BTreeSet::from_iter(reports.answers.iter().map(|(node, _)| *node));
+    let has_changed = move |view: &NodeView<'_>| {
+        let mut holders = copy_holders(view, &group, named.clone()).into_iter();
+        holders.any(|node| answered.contains(&node) == (reaches(view, node) == Some(false)))
+    };
+    async move {
+        context.handle.wait_until(has_changed).await;
+    }
+}
+
+/// Whether other members have become voters in a part of the log that `voter` has lost.
+pub(crate) fn is_replaced(voter: &Voter, reports: &Reports) -> bool {
+    was_replaced_by_announcement(voter) || reports.logs().any(|(_, it)| was_replaced_in(voter, it))
+}
+
+/// Lets a single voter lead, in a term above all that the `reports` of its start show.
+pub(crate) async fn begin_term(voter: Arc<Voter>, reports: Reports) {
     let comparison = &voter.comparison;
-    if !comparison.is_asking() {
-        return;
-    }
-    let Ok(reports) = ask_for_logs(&voter.context, &voter.log).await else { return };
-    let logs = || reports.answers.iter().filter_map(|(_, log)| log.as_ref());
-    if was_replaced_by_announcement(&voter) || logs().any(|log| was_replaced_in(&voter, log)) {
-        voter.give_up_log();
-        return;
-    }
-    let own = voter.log.state().end();
-    for (node, log) in reports.newer_than(own) {
-        if continue_from(&voter, node, log)
-            .await
-            .or_debug("a newer copy of the log is not used")
-            .is_some()
-        {
-            break;
-        }
-    }
-    comparison.end_asking();
+    let logs = || reports.logs().map(|(_, log)| log);
     let announced = voter.context.announcements.of_group(&voter.log.owner.group);
     let was_in_sync =
         |node| announced.as_ref().is_some_and(|it| it.trailer.learners.in_sync.contains(node));
@@ -235,39 +219,10 @@ pub(crate) async fn campaign_above(voter: &Voter, term: u64) {
 }
 
 /// openraft cannot skip terms, but it follows a leader of a later one.
-fn foreign_vote(voter: &Voter, above: u64) -> Vote<VoterId> {
-    let term = voter.raft.metrics().borrow().current_term.max(above);
-    Vote::new_committed(term.saturating_add(1), !voter.log.owner.id)
-}
-
 fn foreign_append(voter: &Voter, above: u64) -> AppendEntriesRequest<crate::protocol::Types> {
-    let vote = foreign_vote(voter, above);
+    let term = voter.raft.metrics().borrow().current_term.max(above);
+    let vote = Vote::new_committed(term.saturating_add(1), !voter.log.owner.id);
     AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
-}
-
-/// Replaces the log by the newer copy on `node`.
-async fn continue_from(voter: &Voter, node: NodeKey, newer: &LogReport) -> io::Result<()> {
-    let group = &voter.log.owner.group;
-    let position = LogPosition::new(group, newer.end.last);
-    let table = fetch_copy(&voter.context, group.scope(), node, position)
-        .await
-        .map_err(io::Error::other)?;
-    let data = blocking(move || SnapshotData::Table(table.freeze().into())).await;
-    let last_membership = newer.members.clone().unwrap_or_else(|| voter.log.state().members());
-    let snapshot_id = format!("{:?}", newer.end.last);
-    let meta = Meta { last_log_id: newer.end.last, last_membership, snapshot_id };
-    let snapshot = Snapshot { meta, snapshot: Box::new(data) };
-    let installed = voter.raft.install_full_snapshot(foreign_vote(voter, newer.term), snapshot);
-    if let Err(error) = installed.await {
-        tracing::warn!(target: "knhk_mesh", %error, "the newer copy of the log cannot be stored");
-        return Err(io::Error::other(error));
-    }
-    let from = voter.context.name_of(node).await.map_err(io::Error::other)?;
-    tracing::warn!(
-        target: "knhk_mesh", %from,
-        "the log of claims and tasks had lost its last entries, and continues from a newer copy"
-    );
-    Ok(())
 }
 
 fn has_all_of(voter: &Voter, other: &LogReport) -> bool {

@@ -27,7 +27,7 @@ use crate::members::reaches;
 use crate::protocol::copies::{LogPosition, Offer};
 use crate::protocol::{Answer, NodeKey, typed};
 use crate::raft::log::read_part;
-use crate::raft::log_copy::{COPY_PART_BYTES, LogCopy, fetch_copy};
+use crate::raft::log_copy::{COPY_PART_BYTES, LogCopy, fetch_newest};
 use crate::refusal::RefusalCause;
 
 /// The most members without a link that are asked.
@@ -155,16 +155,16 @@ impl Recoveries {
     ) -> Result<Option<(LogCopy, NodeKey)>, FoundError> {
         let own = self.voters.own_copy(scope).await?;
         let own_position = own.as_ref().map(|own| own.position);
-        let Some((position, node)) = offers.newest.filter(|(at, _)| Some(*at) > own_position)
-        else {
+        // An older copy would lack what was acknowledged, so only the newest one is tried.
+        let Some(newest) = offers.newest.filter(|(at, _)| Some(*at) > own_position) else {
             return Ok(own.map(|own| (own, self.context.me)));
         };
         drop(own);
-        let fetched = fetch_copy(&self.context, scope, node, position).await;
-        if let Some(table) = fetched.or_warn("the newest copy of the tasks has not arrived") {
-            return Ok(Some((LogCopy { position, table }, node)));
+        let fetched = fetch_newest(&self.context, scope, vec![newest]).await;
+        if let Some(copy) = fetched.or_warn("the newest copy of the tasks has not arrived") {
+            return Ok(copy);
         }
-        Err(FoundError::CopyNotFetched { member: self.context.name_of(node).await? })
+        Err(FoundError::CopyNotFetched { member: self.context.name_of(newest.1).await? })
     }
 
     fn scope_of(&self, region: &str) -> Result<Scope, RefusalCause> {

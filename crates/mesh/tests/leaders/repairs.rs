@@ -70,6 +70,26 @@ async fn a_leader_that_reads_a_damaged_task_gets_a_sound_copy_from_voters_or_fro
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_damaged_voter_waits_for_its_learner_and_keeps_what_only_its_own_log_has() {
+    let mut cluster = Cluster::new("Aa", 2, 1).await;
+    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    fill(&cluster.nodes[0], TASKS).await;
+    cluster.nodes[1].close().await;
+    let node = cluster.nodes[0].clone();
+    node.queue("late").add(task(1)).await.unwrap();
+
+    damage_task_7(&cluster, 0);
+    assert!(node.queue("q").get("t-7").await.is_err_and(|error| error.is_transient()));
+    await_problem(&node, "set_aside").await;
+    sleep(seconds(120)).await;
+
+    cluster.restart(1, true).await;
+    await_task_7(&node).await;
+    assert_eq!(node.queue("late").counts().await.unwrap().waiting, 1);
+    assert_eq!(node.leaders()[0].epoch, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_recovery_without_a_sound_copy_reports_the_lost_task_and_a_returning_copy_brings_it_back()
 {
     let mut cluster = Cluster::new("Aa", 2, 1).await;

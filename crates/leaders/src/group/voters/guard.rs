@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_base::simulation::injected;
 use knhk_mesh_core::identity::Scope;
+use knhk_mesh_table::Table;
 use tokio::sync::{MutexGuard, mpsc};
 
 use super::{Exclusive, LogFault, RunningVoter, ScopeState, Voters};
@@ -16,14 +17,23 @@ use crate::folder::stem_of;
 use crate::fs::{aside, blocking};
 use crate::group::{duties, reconfigurer};
 use crate::protocol::GroupId;
-use crate::raft::log::{self, DamagedLog, Found, Log, Source};
+use crate::raft::log::{self, Continuation, DamagedLog, Found, Log, Source};
 use crate::raft::log_copy::LogCopy;
+use crate::raft::rollback::Reports;
 use crate::raft::voter::{Voter, positions};
 use crate::raft::{compaction, contents, learners, rollback, task_log};
 use crate::server::Service;
 
 /// The capacity of the queue of voters that are about to stop.
 const MAX_STOPS: usize = 16;
+
+/// The log with which this node goes on.
+pub(crate) enum NewLog {
+    /// An empty one. A leader fills it, or this node begins an epoch and imports `inherited`.
+    NewSeat { group: GroupId, inherited: Table, source: Source },
+    /// A single voter goes on from a copy, within its epoch.
+    SameSeat(Continuation),
+}
 
 /// Exclusive access to the voter of one scope and to its files, which only one task at a time can
 /// open.
@@ -55,13 +65,55 @@ impl<'a> ScopeGuard<'a> {
     pub(crate) async fn resume(&mut self, log: Log, is_original: bool) {
         let group = log.owner.group.clone();
         if !is_original {
+            log.close().await;
             self.set_log_fault(Some(LogFault::Copy));
+            self.state().log_changes.send_replace(());
         } else if let Err(why) = self.start_voter(log).await {
             self.set_log_fault(Some(LogFault::Disk { group, why: why.to_string() }));
         }
     }
 
-    pub(super) fn start_voter(&mut self, log: Log) -> BoxFuture<'_, io::Result<Arc<Voter>>> {
+    /// Stops the voter, and starts one with the `new` log. The log of another group is set aside
+    /// for a merge.
+    pub(crate) async fn replace_log(&mut self, new: NewLog) -> io::Result<Arc<Voter>> {
+        let context = &self.voters.context;
+        let group = match &new {
+            NewLog::NewSeat { group, .. } => group,
+            NewLog::SameSeat(continuation) => &continuation.owner.group,
+        };
+
+        let old = self.own_log().await?;
+        if self.voters.voter(self.scope).is_some() && matches!(new, NewLog::SameSeat(_)) {
+            // The seat must not count as lost meanwhile. After an error, `repair.rs` restarts the
+            // voter from the log that the file has then.
+            self.set_log_fault(Some(LogFault::Internal(group.clone())));
+            context.voter_failed.notify_one();
+        }
+        self.stop_voter().await;
+        if let Some(old) = &old {
+            old.close().await;
+            if old.owner.group != *group {
+                self.set_aside(old).await?;
+            }
+        }
+
+        let folder = context.folder.as_ref();
+        let log = match new {
+            NewLog::NewSeat { group, inherited, source } => {
+                drop(old);
+                self.save_salvage(&group, source).await?;
+                Log::create(folder, group, context.random(), inherited, source).await?
+            }
+            NewLog::SameSeat(continuation) => {
+                continuation.write(folder.ok_or(io::ErrorKind::NotFound)?, old).await?
+            }
+        };
+        let voter = self.start_voter(log).await?;
+        self.set_log_fault(None);
+        Ok(voter)
+    }
+
+    fn start_voter(&mut self, log: Log) -> BoxFuture<'_, io::Result<Arc<Voter>>> {
         Box::pin(async move {
             let (stops, received_stops) = mpsc::channel(MAX_STOPS);
             let (voter, proposed) = Voter::new(Arc::clone(&self.voters.context), log).await?;
@@ -76,16 +128,13 @@ impl<'a> ScopeGuard<'a> {
                 ("log compaction", boxed(compaction::purge_after_snapshots(Arc::clone(&voter)))),
                 ("space reclamation", boxed(compaction::reclaim(Arc::clone(&voter)))),
                 ("replaced logs", boxed(mark_damaged_logs_replaced(Arc::clone(&voter)))),
-                ("rollback check", boxed(rollback::at_start(Arc::clone(&voter)))),
                 ("missing task contents", boxed(contents::find_missing(Arc::clone(&voter)))),
                 ("copies of task contents", boxed(contents::confirm_copies(Arc::clone(&voter)))),
                 ("settled positions", boxed(positions::settle(Arc::clone(&voter)))),
                 ("log of task changes", boxed(task_log::follow(Arc::clone(&voter)))),
             ];
             for (name, task) in parts {
-                let task = boxed(voter.log_filter.clone().apply_to(task));
-                let task = injected::with_panic(name, self.voters.context.me, task);
-                self.exclusive.tasks.spawn(voter.background.watch(name, task));
+                self.spawn_part(&voter, name, task);
             }
             self.exclusive.tasks.spawn(boxed(report_failure(Arc::clone(&voter))));
 
@@ -93,8 +142,23 @@ impl<'a> ScopeGuard<'a> {
             let service = Service::new(Arc::clone(&voter));
             let running = RunningVoter { voter: Arc::clone(&voter), service, stops };
             *self.state().running.lock() = Some(Arc::new(running));
+            self.state().log_changes.send_replace(());
             Ok(voter)
         })
+    }
+
+    fn spawn_part(&mut self, voter: &Voter, name: &'static str, task: BoxFuture<'static, ()>) {
+        let task = boxed(voter.log_filter.clone().apply_to(task));
+        let task = injected::with_panic(name, self.voters.context.me, task);
+        self.exclusive.tasks.spawn(voter.background.watch(name, task));
+    }
+
+    /// Lets a single voter lead, after the members have given these `reports` of their copies.
+    pub(crate) fn begin_term(&mut self, reports: Reports) {
+        let Some(voter) = self.voters.voter(self.scope) else { return };
+        voter.comparison.end_asking();
+        let task = boxed(rollback::begin_term(Arc::clone(&voter), reports));
+        self.spawn_part(&voter, "rollback check", task);
     }
 
     pub(crate) async fn stop_voter(&mut self) {
@@ -135,7 +199,7 @@ impl<'a> ScopeGuard<'a> {
         self.set_log_fault(None);
         *self.voters.last_damage.lock() = None;
         self.voters.set_outgoing(self.scope, None);
-        self.state().log_was_set_aside.notify_one();
+        self.state().log_changes.send_replace(());
         self.voters.superseded.read_again(folder, self.scope).await?;
         Ok(None)
     }
@@ -157,7 +221,7 @@ impl<'a> ScopeGuard<'a> {
     }
 
     /// Has the salvage of a damaged log merged into `group`, if that began with another copy.
-    pub(super) async fn save_salvage(&mut self, group: &GroupId, source: Source) -> io::Result<()> {
+    async fn save_salvage(&mut self, group: &GroupId, source: Source) -> io::Result<()> {
         let scope = self.scope;
         if let Some(folder) = &self.voters.context.folder
             && let path = folder.path.clone()

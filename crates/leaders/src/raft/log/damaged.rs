@@ -3,20 +3,19 @@
 //!
 //! ```text
 //!   most voters are sound ───► their leader gives this node a new log
-//!   a learner has a copy ────► rebuild: its table, and the entries of the damaged log after it
+//!   a learner has a copy ────► its table, and the entries of the damaged log after it (ADR 0181)
 //!   no sound copy exists ────► salvage, for `leaders recover`
 //! ```
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_store::rows::{self, FORMAT_KNOWN};
 use knhk_mesh_store::{damaged, database};
 use knhk_mesh_table::{Salvage, Table};
-use openraft::{EntryPayload, LogId, Vote};
+use openraft::{Entry, EntryPayload, LogId};
 use redb::Database;
 
 use super::snapshots::read_parts;
@@ -25,8 +24,7 @@ use crate::block_file::BlockFile;
 use crate::dropped::Dropped;
 use crate::folder::{LogFolder, stem_of};
 use crate::fs::{StoreError, advice, aside, blocking, new_file};
-use crate::protocol::copies::LogReport;
-use crate::protocol::{VoterId, encode};
+use crate::protocol::{Types, VoterId};
 
 /// A file beside a damaged log: the node has had another log since, so this one is outdated.
 const REPLACED: &str = "replaced";
@@ -206,32 +204,9 @@ impl DamagedLog {
         !self.lacks_entries && own.or(self.state.purged) == Some(last)
     }
 
-    /// Writes a sound log for the same voter. `table` is that of the other log in `report`.
-    pub(crate) async fn rebuild(
-        &self,
-        folder: &LogFolder,
-        report: &LogReport,
-        table: Table,
-    ) -> io::Result<()> {
-        let last = report.end.last;
-        let last_membership = report.members.clone().unwrap_or_else(|| self.state.members());
-        let meta = Meta { last_log_id: last, last_membership, snapshot_id: format!("{last:?}") };
-        let log = Log::in_file(folder, self.owner.clone()).await?;
-
-        let vote = Vote::new(self.state.term().max(report.term), self.owner.id);
-        let mut rows = vec![(OWNER, encode(&log.owner)), (VOTE, encode(&vote))];
-        for (index, entry) in self.state.entries.range(last.map_or(0, |last| last.index + 1)..) {
-            rows.push((*index, encode(entry)));
-        }
-
-        // A file without an owner has no log, so an interruption leaves none.
-        let written = async {
-            log.store(|file| file.replace(Vec::new())).await?;
-            log.keep_snapshot(&meta, Arc::new(table.freeze())).await?;
-            log.store(move |file| file.write(0..0, rows)).await
-        };
-        let written = written.await;
-        log.close().await;
-        written
+    /// Its entries that follow the entry `last`.
+    pub(crate) fn entries_after(&self, last: Option<LogId<VoterId>>) -> Vec<Entry<Types>> {
+        let first = last.map_or(0, |last| last.index.saturating_add(1));
+        self.state.entries.range(first..).map(|(_, entry)| entry.clone()).collect()
     }
 }

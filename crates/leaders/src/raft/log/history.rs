@@ -1,16 +1,13 @@
 //! What a log says about its own past, for the comparison with another copy (ADR 0114).
 
 use std::cmp::Ordering;
-use std::io;
 
-use knhk_mesh_core::identity::Scope;
 use openraft::{EntryPayload, LogId, StoredMembership, Vote};
 
-use super::{FILES, Log, OWNER, State};
-use crate::folder::LogFolder;
+use super::State;
 use crate::protocol::copies::LogEnd;
 use crate::protocol::merge::EventId;
-use crate::protocol::{NodeKey, VoterId, encode};
+use crate::protocol::{NodeKey, VoterId};
 
 impl State {
     /// The newest members, also if their entry is not applied yet.
@@ -40,6 +37,13 @@ impl State {
     /// The last entry that is known to be committed. After a restart, the entries since the
     /// snapshot are not applied yet, but each batch says how many its leader had applied.
     fn last_committed(&self) -> Option<LogId<VoterId>> {
+        // A single voter has committed an entry before any learner gets it.
+        if let Some(last) = self.last_log_id()
+            && self.members().voter_ids().eq([last.leader_id.node_id])
+        {
+            return Some(last);
+        }
+
         let batches = || {
             self.unapplied().filter_map(|entry| match &entry.payload {
                 EntryPayload::Normal(batch) => Some((entry.log_id, batch.after)),
@@ -106,21 +110,5 @@ impl State {
         };
         let mut unapplied = self.unapplied_ids(self.last_log_id());
         has_entry && (head == 0 || self.table.knows(head) || unapplied.any(|id| id == head))
-    }
-}
-
-impl Log {
-    /// Opens a copied log, and marks its file as the original.
-    pub(crate) async fn open_as_original(
-        folder: &LogFolder,
-        scope: Scope,
-    ) -> io::Result<Option<Log>> {
-        let Some((mut log, _)) = Log::open(folder, scope).await.map_err(io::Error::other)? else {
-            return Ok(None);
-        };
-        log.owner.created = folder.path.join(FILES[scope as usize]).metadata()?.created().ok();
-        let row = vec![(OWNER, encode(&log.owner))];
-        log.store(move |file| file.write(0..0, row)).await?;
-        Ok(Some(log))
     }
 }

@@ -133,7 +133,13 @@ fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<boo
 
 impl Log {
     /// Replaces the entries on disk by a snapshot. A crash leaves either the old or the new one.
-    pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Frozen>) -> io::Result<()> {
+    /// The `rows` are written in the same commit.
+    pub(super) async fn keep_snapshot(
+        &self,
+        meta: &Meta,
+        table: Arc<Frozen>,
+        mut rows: Vec<(u64, Vec<u8>)>,
+    ) -> io::Result<()> {
         let began = Instant::now();
         let _alone = self.writing_snapshot.lock().await;
         let kept = self.state().snapshot.meta.last_log_id;
@@ -145,9 +151,15 @@ impl Log {
         let written = self.write_parts(index, &table).await;
         let (first, len) = written.inspect_err(|error| drop(self.state().fail(error)))?;
         // serde would visit each byte.
-        let row = [encode(&(meta, first.len())), first].concat();
+        rows.push((SNAPSHOT, [encode(&(meta, first.len())), first].concat()));
         self.store(move |file| {
-            file.commit(|it| Ok(it.open_table(ROWS)?.insert(SNAPSHOT, &row[..]).map(drop)?))?;
+            file.commit(|transaction| {
+                let mut stored = transaction.open_table(ROWS)?;
+                for (key, row) in &rows {
+                    stored.insert(*key, &row[..])?;
+                }
+                Ok(())
+            })?;
             file.skip_before(index + 1);
             Ok(())
         })
