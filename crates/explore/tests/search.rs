@@ -52,6 +52,7 @@ fn the_page_of_guarantees_names_only_rules_that_exist() {
 #[test]
 fn each_rule_has_a_planted_fault() {
     let patch = concat!(
+        include_str!("../planted/copies.patch"),
         include_str!("../planted/core.patch"),
         include_str!("../planted/freeing.patch"),
         include_str!("../planted/merge.patch"),
