@@ -11,7 +11,7 @@ use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::identity::{Keypair, NodeId};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Trust};
-use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder, Rights};
+use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder, Rights, key_file};
 use knhk_mesh_base::simulation;
 use knhk_mesh_core::node::Tuning;
 use parking_lot::Mutex;
@@ -25,9 +25,13 @@ use crate::random::{chance, next_number, one_of};
 use crate::rules::{NODES_CONVERGE, NODES_RESTART, WORK_GOES_ON, on_host, text};
 use crate::timeline::note;
 
+/// The copy of the operator's key that is kept in a safe place, if a member is no admin.
+pub(crate) static OPERATOR_KEY: OnceLock<Keypair> = OnceLock::new();
+
 type OnStart = Box<dyn Fn(&'static Node, &Mesh) + Send + Sync>;
 
-/// A mesh on simulated machines. All its permanent members are admins, except for a guest.
+/// A mesh on simulated machines. All its permanent members are admins, except for a guest and the
+/// ordinary member of its layout.
 pub struct Cluster {
     /// The network between them.
     pub lines: Lines,
@@ -208,6 +212,13 @@ impl Cluster {
     }
 
     async fn invite(&self, node: &'static Node) -> Invitation {
+        let is_ordinary = self.layout.is_ordinary(node.number);
+        if is_ordinary {
+            let key = key_file::load(&self.node(0).folder.join("operator.key"));
+            let key = on_host(key.map_err(std::io::Error::other));
+            OPERATOR_KEY.get_or_init(|| key);
+        }
+
         loop {
             for inviter in node.inviter.map_or_else(|| self.running(), |it| vec![it]) {
                 let invited = inviter.call(|mesh| async move {
@@ -219,6 +230,8 @@ impl Cluster {
                         mesh.invite_limited(grant, rights).await.map_err(text)
                     } else if node.is_ephemeral {
                         mesh.invite_ephemeral(grant).await.map_err(text)
+                    } else if is_ordinary {
+                        mesh.invite(grant).await.map_err(text)
                     } else {
                         mesh.invite_admin(grant).await.map_err(text)
                     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use knhk_mesh::Mesh;
 use knhk_mesh::identity::Scope;
+use knhk_mesh::leaders::FoundError;
 use knhk_mesh::storage::RESTORING;
 use knhk_mesh::storage::backup::{Keys, RestoreError, Trust, restore_with_keys};
 use knhk_mesh::storage::new_file::sync_folder_of;
@@ -17,7 +18,7 @@ use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, OPERATOR_KEY};
 use crate::disks;
 use crate::node::Node;
 use crate::random::{any_of, chance, next_number};
@@ -155,8 +156,9 @@ pub(crate) fn has_recovered_twice() -> bool {
 pub(crate) async fn recover(node: &Node, scope: Scope) -> bool {
     BEGUN_RECOVERIES[scope as usize].fetch_add(1, Relaxed);
     note!("{node} begins to recover the voters of its {scope:?}");
+    let name = node.to_string();
     let recovered = node.call(|mesh| async move {
-        in_scope(&mesh, scope).recover_leaders(None).await.map_err(text)?;
+        recover_at(&in_scope(&mesh, scope), &name).await.map_err(text)?;
         let copies = mesh.copies().await.map_err(text)?;
         Ok::<_, String>(copies.into_iter().nth(scope as usize).and_then(|it| it.recovery))
     });
@@ -164,6 +166,30 @@ pub(crate) async fn recover(node: &Node, scope: Scope) -> bool {
     note!("{node} recovers the voters: {recovered:?}");
     RECOVERIES.fetch_add(recovered.is_ok().into(), Relaxed);
     recovered.is_ok()
+}
+
+/// Recovers at the node `name`, and fetches the operator's key only if that is refused.
+async fn recover_at(mesh: &Mesh, name: &str) -> Result<(), FoundError> {
+    let recovered = mesh.recover_leaders(None).await;
+    let (Err(FoundError::NoOperatorKey), Some(key)) = (&recovered, OPERATOR_KEY.get()) else {
+        return recovered;
+    };
+
+    if is_delegate(mesh, name).await? {
+        REPAIRS_WORK.broken(format!("{name} is a learner of the only voter, but needs the key"));
+    }
+    note!("{name} needs the operator's key");
+    mesh.recover_leaders(Some(key)).await
+}
+
+/// Whether the only voter of a mesh with one group has announced the node `name` as its learner.
+async fn is_delegate(mesh: &Mesh, name: &str) -> Result<bool, FoundError> {
+    let ([group], [copies]) = (&mesh.leaders()[..], &mesh.copies().await?[..]) else {
+        return Ok(false);
+    };
+    let has_other_voter = group.voters.len() == 1 && group.voters[0] != mesh.node_id();
+    let is_listed = copies.current.iter().chain(&copies.behind).any(|it| it == name);
+    Ok(has_other_voter && is_listed)
 }
 
 static IS_RECOVERING: AtomicBool = AtomicBool::new(false);
@@ -273,7 +299,7 @@ pub(crate) async fn merge_when_needed(cluster: &Cluster, may_lack_events: bool) 
             let path = node.folder.join("wanted.jsonl");
             let done = node.call(|mesh| async move {
                 fs::write(&path, wanted).map_err(text)?;
-                mesh.merge_unmerged(&path, None).await.map_err(text)
+                mesh.merge_unmerged(&path, OPERATOR_KEY.get()).await.map_err(text)
             });
             let done = maybe_interrupted(node, done).await;
             note!("{node} merges its list: {done:?}");

@@ -20,6 +20,8 @@ pub struct Layout {
     pub has_one_voter: bool,
     /// Whether the first two nodes are always on, so that they vote with one of the others.
     pub has_two_always_on: bool,
+    /// Whether node 2 is no admin, so that it recovers only as a single voter or its learner.
+    pub has_ordinary_member: bool,
     /// Whether a minority refuses writes.
     pub is_read_only: bool,
     /// How many times smaller caches, logs and the limit of open requests are.
@@ -43,6 +45,7 @@ impl Layout {
             zones: 1,
             has_one_voter: false,
             has_two_always_on: false,
+            has_ordinary_member: false,
             is_read_only: false,
             size_divisor: 1,
             retention: None,
@@ -55,6 +58,11 @@ impl Layout {
     /// Whether the node with this number says that it is always on.
     pub(crate) const fn is_always_on(&self, node: usize) -> bool {
         (self.has_one_voter && node == 0) || (self.has_two_always_on && node < 2)
+    }
+
+    /// Whether the node with this number has the default invitation.
+    pub(crate) const fn is_ordinary(&self, node: usize) -> bool {
+        self.has_ordinary_member && node == 2
     }
 
     /// Whether a node whose disk went back may replace records that it has forgotten, because it
@@ -414,6 +422,7 @@ impl Plan {
 
         plan.add_steps();
         plan.add_always_on();
+        plan.add_ordinary_member();
 
         // The holders of files need slots too, which nothing reserves.
         if plan.work.contains(&Files) {
@@ -495,6 +504,15 @@ impl Plan {
 
         if self.layout.has_two_always_on && self.kind == Kind::Outage {
             self.add_work(Work::Tasks);
+        }
+    }
+
+    /// Perhaps lets a learner be no admin. An admin has to be left when the founder is lost.
+    fn add_ordinary_member(&mut self) {
+        let layout = &mut self.layout;
+        let has_delegates = layout.has_one_voter && layout.protocol == PROTOCOL_VERSION;
+        if self.kind == Kind::Disasters && has_delegates && layout.nodes >= 3 {
+            layout.has_ordinary_member = FOR_VOTERS.chance(0.7);
         }
     }
 

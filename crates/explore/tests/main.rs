@@ -31,6 +31,8 @@ macro_rules! simulated {
 mod absences;
 mod attachments;
 mod copies;
+mod delays;
+mod delegates;
 mod deleting_load;
 mod found;
 mod healing;
@@ -42,6 +44,7 @@ mod merges;
 mod overload;
 mod repeated_terms;
 mod replay;
+mod restores;
 mod search;
 mod swarm;
 mod throttles;

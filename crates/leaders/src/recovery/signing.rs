@@ -46,7 +46,7 @@ pub(super) async fn check_may_recover(
 
 /// Fails if a copy from `holder` is of an `epoch` that no recovery can have reached. Its leader or
 /// its holder would use up all epochs, and with them the fences.
-pub(super) async fn check_epoch_of_copy(
+pub async fn check_epoch_of_copy(
     context: &Context,
     epoch: u16,
     holder: NodeKey,

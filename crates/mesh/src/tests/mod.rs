@@ -1,5 +1,6 @@
 //! Tests of the crates `node` and `leaders` that need both a whole [`Mesh`] and its internals.
 
+mod delegates;
 mod disk_errors;
 mod disk_space;
 mod disk_stalls;
