@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use knhk_mesh::Mesh;
 use knhk_mesh::identity::Scope;
-use knhk_mesh::tasks::TaskAction::{Cancel, Release, Retry};
+use knhk_mesh::tasks::TaskAction::{Cancel, Finish, Release, Retry};
 use knhk_mesh::tasks::{NewTask, Next, Queue, TakeOptions, TaskError, TaskInfo, TaskState};
 use tokio::time::{sleep, timeout};
 
@@ -44,15 +44,18 @@ pub enum Case {
     Retried,
     /// The old one clears a task that both have, and gives its id to one with a subtask.
     ReusedId,
+    /// Of two tasks that both have, the old one gives one an attached result, and the other an
+    /// attached checkpoint.
+    Progress,
     /// The old one clears a task that a stale copy has, which is merged last.
     Cleared,
 }
 
 /// The cases of one recovery.
 pub struct Divergence {
-    /// Names its queues, and begins its attached body.
+    /// Names its queues, and begins its attached payloads.
     number: u64,
-    /// Whether the old group has stored that body in its table. A busy leader may decline it.
+    /// Whether the old group has stored those in its table. A busy leader may decline them.
     is_attached: bool,
     /// Those whose calls were all acknowledged so far.
     pub cases: Vec<Case>,
@@ -78,6 +81,7 @@ impl Divergence {
         let mut cases = vec![Case::Job, Case::SameId];
         if is_calm && cluster.layout.retention.is_none() {
             cases.extend([Case::Parent, Case::CancelledParent, Case::Retried, Case::ReusedId]);
+            cases.push(Case::Progress);
         }
         let mut this = Divergence { number: next_number(), is_attached: false, cases };
         let epoch = old.mesh.lock().as_ref().and_then(epoch_of);
@@ -93,7 +97,7 @@ impl Divergence {
         }
         let stale = if is_calm { this.make_stale(cluster, old, new).await } else { None };
         this.play(old, in_the_old_group).await;
-        this.is_attached = !this.is_body_a_file(cluster);
+        this.is_attached = !this.has_payload_as_file(cluster);
 
         for _ in 0..3 {
             sleep(up_to_ms(2_000)).await;
@@ -114,19 +118,21 @@ impl Divergence {
     /// Checks the cases, once the copies are merged.
     pub async fn check(&self, cluster: &Cluster) {
         // Voters fetch a content that a merge has dropped, if its copy stays in reach long enough.
-        if self.cases.contains(&Case::Job) && self.is_attached && self.is_body_a_file(cluster) {
-            MERGED_TASKS_RUN.broken(format!("the body #{} has left the table", self.number));
+        if self.cases.contains(&Case::Job) && self.is_attached && self.has_payload_as_file(cluster)
+        {
+            MERGED_TASKS_RUN.broken(format!("a payload #{} has left the table", self.number));
         }
 
         for &case in &self.cases {
             let rule = match case {
-                Case::Job | Case::ReusedId => MERGED_TASKS_RUN,
+                Case::Job | Case::ReusedId | Case::Progress => MERGED_TASKS_RUN,
                 Case::Parent => PARENTS_WAIT,
                 Case::SameId => DEPENDENCIES_FIRST,
                 Case::CancelledParent | Case::Retried | Case::Cleared => TASK_COMMANDS_WORK,
             };
             // After a second recovery, the old group's tasks may be listed instead.
-            let needs_tasks = matches!(case, Case::Job | Case::ReusedId | Case::Parent);
+            let needs_tasks =
+                matches!(case, Case::Job | Case::ReusedId | Case::Parent | Case::Progress);
             if needs_tasks && operator::has_recovered_twice() && self.is_listed(cluster, case) {
                 continue;
             }
@@ -140,7 +146,7 @@ impl Divergence {
         }
     }
 
-    fn is_body_a_file(&self, cluster: &Cluster) -> bool {
+    fn has_payload_as_file(&self, cluster: &Cluster) -> bool {
         cluster.permanent().iter().any(|node| disks::contents(node).contains_key(&self.number))
     }
 
@@ -224,12 +230,21 @@ fn task(id: &str) -> NewTask {
     NewTask::new("old").id(id)
 }
 
-/// Takes the task [`ID`], gives it a subtask in `into`, and ends the attempt.
-async fn add_subtask(queue: &Queue, into: &Queue) -> Result<(), TaskError> {
+/// The result and the checkpoint of [`Case::Progress`], which begin like `body`.
+fn result_and_checkpoint(body: &[u8]) -> [Vec<u8>; 2] {
+    [[body, b"result"].concat(), [body, b"checkpoint"].concat()]
+}
+
+async fn take(queue: &Queue) -> Result<TaskInfo, TaskError> {
     let mut options = TakeOptions::new(next_number(), 1);
     options.wait = Duration::ZERO;
     let Next::Task(taken) = queue.take_with(options).await? else { return Err(TaskError::Lost) };
+    Ok(*taken)
+}
 
+/// Takes the task [`ID`], gives it a subtask in `into`, and ends the attempt.
+async fn add_subtask(queue: &Queue, into: &Queue) -> Result<(), TaskError> {
+    let taken = take(queue).await?;
     into.add_subtasks(queue, &taken.id, taken.fence, vec![task("subtask")]).await?;
     queue.act(&taken.id, Release(taken.fence)).await
 }
@@ -237,6 +252,9 @@ async fn add_subtask(queue: &Queue, into: &Queue) -> Result<(), TaskError> {
 async fn before_the_cut(case: Case, Queues { tasks, .. }: Queues) -> Result<(), TaskError> {
     if matches!(case, Case::CancelledParent | Case::Retried | Case::ReusedId) {
         tasks.add(task(ID)).await?;
+    }
+    if case == Case::Progress {
+        tasks.add_all(vec![task(ID), task("paused")]).await?;
     }
     Ok(())
 }
@@ -271,6 +289,14 @@ async fn in_the_old_group(case: Case, queues: Queues) -> Result<(), TaskError> {
             tasks.add(NewTask::new("second").id(ID)).await?;
             add_subtask(&tasks, &subtasks).await
         }
+        Case::Progress => {
+            let [result, checkpoint] = result_and_checkpoint(&attached_body);
+            let done = take(&tasks).await?;
+            tasks.act(&done.id, Finish(done.fence, result.into())).await?;
+            let paused = take(&tasks).await?;
+            tasks.save_checkpoint(&paused.id, paused.fence, checkpoint).await?;
+            tasks.act(&paused.id, Release(paused.fence)).await
+        }
         Case::Cleared => {
             tasks.act(ID, Cancel).await?;
             tasks.clear().await.map(drop)
@@ -280,7 +306,7 @@ async fn in_the_old_group(case: Case, queues: Queues) -> Result<(), TaskError> {
 
 async fn in_the_new_group(case: Case, Queues { tasks, .. }: Queues) -> Result<(), TaskError> {
     match case {
-        Case::Job | Case::ReusedId | Case::Cleared => {}
+        Case::Job | Case::ReusedId | Case::Progress | Case::Cleared => {}
         Case::Parent => {
             tokio::spawn(timeout(120 * SECOND, cancel_what_is_ready(tasks)));
         }
@@ -310,6 +336,7 @@ async fn after_the_merge(case: Case, queues: Queues) -> Result<(), String> {
 
     let is_right = match case {
         Case::Job => return check_job(&queues, tasks).await,
+        Case::Progress => return check_progress(&queues).await,
         Case::Parent => [states(&tasks), states(&subtasks)] == [[TaskState::Waiting]; 2],
         // After a further recovery, the old group may be the one that has won.
         Case::SameId => tasks.len() == 1 || tasks.iter().all(|task| task.body == "old".into()),
@@ -342,6 +369,21 @@ async fn check_job(queues: &Queues, mut tasks: Vec<TaskInfo>) -> Result<(), Stri
     let body = queues.tasks.read(&tasks[1].body).await.map_err(text)?;
     if body != queues.attached_body {
         return Err("its attached body has changed".into());
+    }
+    Ok(())
+}
+
+async fn check_progress(queues: &Queues) -> Result<(), String> {
+    let done = queues.tasks.get(ID).await.map_err(text)?;
+    let paused = queues.tasks.get("paused").await.map_err(text)?;
+    let (Some(result), Some(checkpoint)) = (&done.result, &paused.checkpoint) else {
+        return Err(format!("the result or the checkpoint is missing: {done:?}, {paused:?}"));
+    };
+
+    let result = queues.tasks.read(result).await.map_err(text)?;
+    let checkpoint = queues.tasks.read(checkpoint).await.map_err(text)?;
+    if [result, checkpoint] != result_and_checkpoint(&queues.attached_body) {
+        return Err("its attached result or checkpoint has changed".into());
     }
     Ok(())
 }
