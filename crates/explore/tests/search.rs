@@ -57,6 +57,7 @@ fn each_rule_has_a_planted_fault() {
         include_str!("../planted/freeing.patch"),
         include_str!("../planted/merge.patch"),
         include_str!("../planted/mesh.patch"),
+        include_str!("../planted/old_backup.patch"),
         include_str!("../planted/safety.patch"),
         include_str!("../planted/steps.patch"),
         include_str!("../planted/store.patch"),
