@@ -1,5 +1,5 @@
-//! A leader whose machine has slept, or whose process was paused, answers nothing from its old
-//! table. A step of its wall clock fails no request.
+//! A leader that has slept, was paused, or has a slow line answers nothing from its old table.
+//! A step of its wall clock fails no request.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -81,6 +82,48 @@ async fn paused() {
 
     // By then, it has read the answers that waited in its socket.
     tokio::time::sleep_until(wakes_at + SECOND / 20).await;
+    leader.call(expect_no_answer).await.unwrap();
+}
+
+simulated!(a_leader_whose_line_gets_slow_answers_nothing_from_its_old_table, 4, delayed);
+async fn delayed() {
+    let (cluster, leader) = start(Layout::of(3)).await;
+    add_task(leader, "before").await;
+
+    // The others elect a successor while their last answers are on their way to the leader.
+    let _slow = cluster.lines.impair(&[leader.number], LineFault::DelayMs(700));
+    let other = cluster.node((leader.number + 1) % 3);
+    sleep(SECOND).await;
+    add_task(other, "meanwhile").await;
+
+    let mut reads = JoinSet::new();
+    for _ in 0..40 {
+        reads.spawn(leader.call(|mesh| async move { mesh.queue("q").list(None, 0, 10).await }));
+        sleep(SECOND / 20).await;
+    }
+    let lists = Vec::from_iter(reads.join_all().await.into_iter().flatten());
+    assert!(!lists.is_empty() && lists.iter().all(|tasks| tasks.len() == 2), "{lists:?}");
+}
+
+simulated!(a_long_round_trip_does_not_extend_the_lease_of_a_leader, 2, far_followers);
+async fn far_followers() {
+    let (cluster, _) = start(Layout::of(3)).await;
+    let slow = [0, 1, 2].map(|number| cluster.lines.impair(&[number], LineFault::DelayMs(250)));
+    sleep(30 * SECOND).await;
+    let leader = cluster.leader().await.unwrap();
+    let followers = [1, 2].map(|step| cluster.node((leader.number + step) % 3));
+
+    // After a restart, they know no round trip, and wait for the shortest time.
+    let _cut = cluster.lines.impair(&[leader.number], LineFault::Cut);
+    drop(slow);
+    for follower in followers {
+        follower.kill();
+    }
+    for follower in followers {
+        follower.until_running().await;
+    }
+    add_task(followers[0], "meanwhile").await;
+
     leader.call(expect_no_answer).await.unwrap();
 }
 

@@ -116,7 +116,8 @@ impl Voter {
         self.timers.lock().answered.entry(to.id).or_insert_with(Instant::now);
         let sent = SentHeartbeat {
             stamp: self.confirmations.stamp(own),
-            lease: Deadline::after(self.allowed_silence(to.id), self.context.clock.clone()),
+            // The follower may measure a shorter round trip, so only its least wait is certain.
+            lease: Deadline::after(self.context.settings.silence(), self.context.clock.clone()),
             has_quorum: self.has_quorum(),
         };
         let heartbeat = typed::heartbeat(own, sent.has_quorum);
