@@ -12,8 +12,9 @@ use knhk_mesh::identity::NodeId;
 use knhk_mesh_base::protocol::batch;
 use knhk_mesh_core::crdt::value::Payload;
 use knhk_mesh_core::frame::Unverified;
+use knhk_mesh_core::node::Tuning;
 use knhk_mesh_core::time::Hlc;
-use knhk_mesh_machine::SyncedWrite;
+use knhk_mesh_machine::{SyncedWrite, now};
 use memchr::memmem::Finder;
 use parking_lot::Mutex;
 
@@ -100,6 +101,27 @@ impl Needle<'_> {
             recent.any(|write| counts(write) && finder.find(&write.bytes).is_some())
         })
     }
+}
+
+/// Whether `node` has synced its own record of this `time`, which a program has `asked` for then.
+pub fn has_synced_record(node: &Node, time: Hlc, asked: Duration) -> bool {
+    Needle { part: Part::State, bytes: &time.0.to_le_bytes(), since: asked }.was_synced_by(node)
+}
+
+/// The same for a removal. While a sync stalls, a later record can take its slot. The disk then
+/// gets only that one, which replaces the removed value just as well.
+pub fn has_synced_removal(node: &Node, time: Hlc, asked: Duration) -> bool {
+    if has_synced_record(node, time, asked) {
+        return true;
+    }
+
+    let after = |span: Duration| time.wall().0 + span.as_millis() as u64;
+    let may_reuse = after(Tuning::default().reuse_delay)..=after(now() - asked);
+    with_writes(node, Part::State, |writes| {
+        let recent = writes.iter().rev().take_while(|write| write.synced >= asked);
+        let mut words = recent.flat_map(|write| write.bytes.array_windows());
+        words.any(|word| may_reuse.contains(&Hlc(u64::from_le_bytes(*word)).wall().0))
+    })
 }
 
 /// Notes that `node` has lost what it has synced of `part` since that time.

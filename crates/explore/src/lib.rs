@@ -31,7 +31,7 @@ pub mod cluster;
 mod records;
 pub mod simulation;
 
-mod disks;
+pub mod disks;
 
 pub mod network;
 pub mod node;

@@ -224,13 +224,20 @@ impl Repair {
         self.searches.get(author).is_some_and(|search| !search.attempt.has_failed)
     }
 
-    /// Whether missing messages of `author` are arriving, or will when a link is back. This node
-    /// can then soon pass them on.
+    /// Whether missing messages of `author` are arriving, or may when a peer answers or a link is
+    /// back. This node can then soon pass them on.
     pub(super) fn is_fetching(&self, author: &NodeId, now: Time) -> bool {
         let Some(search) = self.searches.get(author) else { return false };
         // On a slow line, an announced frame can take many seconds.
         let request = search.asking.and_then(|peer| self.requests.get(&peer));
-        search.attempt.awaits_link
+        // Only the first pass counts, or two nodes that lack a message would wait for each other.
+        let awaits_first_answer = search.attempt.passes == 0
+            && request.is_none_or(|request| request.reply.is_none())
+            && search.attempt.gap.is_none_or(|(gap, _)| !is_open_ended(&gap));
+
+        awaits_first_answer
+            || search.awaited_author.is_some()
+            || search.attempt.awaits_link
             || request.is_some_and(|request| request.announces_frames_of(author))
             || search.source.is_some_and(|(_, at)| now.since(at) < GAP_TIMEOUT)
     }

@@ -445,6 +445,23 @@ fn a_node_lets_its_peers_wait_for_an_announced_frame_but_not_for_a_mere_promise(
 }
 
 #[test]
+fn a_node_lets_its_peers_wait_until_its_first_pass_ends_or_the_author_answers() {
+    let gap = gap_to(5);
+    let author = gap.author;
+    for (node, awaits_answer) in [(NodeId([7; 32]), false), (author, true)] {
+        let silent = [Candidate { node, ..far_peer(0) }];
+        let mut repair = Repair::default();
+        repair.set_due(author);
+        repair.next_requests(&silent, |_| vec![gap], &mut Rng::new(1), START);
+        assert!(repair.is_fetching(&author, START));
+
+        let later = START + Duration::from_secs(10);
+        repair.next_requests(&silent, |_| vec![gap], &mut Rng::new(1), later);
+        assert_eq!(repair.is_fetching(&author, later), awaits_answer);
+    }
+}
+
+#[test]
 fn a_peer_does_not_confirm_messages_that_it_has_skipped() {
     let mut ada = Author::new(1, 1);
     let author = ada.key.node_id();
