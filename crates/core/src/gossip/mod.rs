@@ -59,7 +59,7 @@ pub use backlog::Behind;
 pub(crate) use filter::Filter;
 pub(crate) use load::MAX_INTERVAL as MAX_BATCH_INTERVAL;
 pub(crate) use regional::CROSS_REGION_DELAY;
-pub(crate) use replacements::value_before;
+pub(crate) use replacements::{overtakes_newer_value, value_before};
 pub(crate) use tree::MAX_BROADCAST;
 
 /// The number of its own earlier roots that a node remembers.

@@ -7,12 +7,18 @@
 //!
 //! That always covers a value that has moved. After the retention time, a deletion can also hide an
 //! older value of the peer, of which this node cannot know.
+//!
+//! A frame that is pushed or requested comes without the newer value. A node that lacks it leaves
+//! such a frame to the next repair.
 
+use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::crdt::store::{EntryIx, Exported};
-use crate::crdt::value::Subject;
+use crate::crdt::value::{Subject, key_of};
+use crate::crdt::view::is_visible;
 use crate::crdt::{Store, ValueKind};
+use crate::frame::{Kind, Verified};
 use crate::time::{Hlc, WallMs};
 
 /// The deletions of a repair that a newer value has to precede, each with that value.
@@ -96,6 +102,46 @@ pub(crate) fn value_before(store: &Store, entry: EntryIx, now: WallMs) -> Option
     Replacements::among(store, &[entry], now, |_| true).value_by_deletion.remove(&entry)
 }
 
+/// Whether `frame` empties the slot of a value that `store` still shows after the `retention`. The
+/// store then lacks the write that has hidden this value.
+pub(crate) fn overtakes_newer_value(
+    store: &Store,
+    frame: &Verified,
+    now: WallMs,
+    retention: Duration,
+) -> bool {
+    for leaf in frame.leaves() {
+        let Some(record) = frame.record(leaf) else { continue };
+        let is_deletion = record.head.tombstone || record.head.kind == Kind::SET_REMOVE;
+        if !is_deletion || record.head.hlc.wall() > now.before(retention) {
+            continue;
+        }
+
+        // Unlike the deletion of a program, an emptied record has the time of its value.
+        let author = &frame.header().fields.author;
+        let Some(value) = store.record_in(author, frame.slot(leaf)) else { continue };
+        let Some(subject) = value.subject() else { continue };
+        if value.record.head.hlc != record.head.hlc || !value.shows(now) || !is_one_value(subject) {
+            continue;
+        }
+
+        // A value that moves to another slot brings its newer record along.
+        let rivals = store.entries_about(subject).filter_map(|entry| store.live_record(entry));
+        if is_visible(&value, &Vec::from_iter(rivals), now)
+            && count_records_of(frame, subject.key) == 1
+        {
+            return true;
+        }
+    }
+    false
+}
+
+fn count_records_of(frame: &Verified, key: &[u8]) -> usize {
+    let records = frame.leaves().iter().filter_map(|leaf| frame.record(leaf));
+    let keys = records.filter_map(|record| key_of(record.head.kind, record.payload));
+    keys.filter(|(_, other)| *other == key).count()
+}
+
 /// Exports the `entries` of frames that a peer has asked for, and keeps the frames whole. One with
 /// a deletion comes last if another one has the newer value.
 pub(super) fn export_frames(
@@ -121,21 +167,24 @@ pub(super) fn export_frames(
     exported
 }
 
-/// The subject and time of `entry`, if it deletes a register or a member of a set. Of the other
-/// values, the newest record is not the one that readers see.
+/// The subject and time of `entry`, if it deletes a register or a member of a set.
 fn deletion_in(store: &Store, entry: EntryIx) -> Option<(Subject<'_>, Hlc)> {
     if !store.is_deletion(entry) {
         return None;
     }
     let deletion = store.live_record(entry)?;
     let subject = deletion.subject()?;
+    is_one_value(subject).then_some((subject, deletion.record.head.hlc))
+}
 
-    let is_one_value = match subject.kind {
+/// Whether `subject` is a register or a member of a set. Of the other values, the newest record is
+/// not the one that readers see.
+const fn is_one_value(subject: Subject<'_>) -> bool {
+    match subject.kind {
         ValueKind::Lww | ValueKind::Multi => true,
         ValueKind::Set => subject.member.is_some(),
         _ => false,
-    };
-    is_one_value.then_some((subject, deletion.record.head.hlc))
+    }
 }
 
 fn values_of(store: &Store, subject: Subject<'_>, now: WallMs) -> Option<Values> {

@@ -23,6 +23,7 @@ use crate::delayed::Delayed;
 use crate::error::Refused;
 use crate::frame::header::{MAX_AHEAD, MAX_CLOCK_SKEW};
 use crate::frame::{Header, Job, Kind, SignedHeader, Slot, Tag, Unverified, Verified};
+use crate::gossip::overtakes_newer_value;
 use crate::identity::{Incarnation, PeerIx};
 use crate::membership::Member;
 use crate::messages::{Close, Input, Lane, Message, Sink};
@@ -162,7 +163,16 @@ impl Node {
             return;
         }
 
+        // Only a repair, on the bulk lane, sends the newer value first.
         let wall = self.mesh_time(now);
+        if lane != Lane::Bulk
+            && fields.author != self.id()
+            && let Some(scope) = self.settings.scope_of(fields.scope)
+            && overtakes_newer_value(self.store(scope), message, wall, self.tuning.retention)
+        {
+            return;
+        }
+
         match lead(fields, &self.id(), wall) {
             Lead::Due => self.merge(now, via, lane, message, sink),
             Lead::Early if self.delayed.has_capacity_for(&fields.author) => {
