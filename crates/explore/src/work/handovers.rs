@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::tasks::{Attempt, NewTask};
+use knhk_mesh::tasks::{Attempt, NewTask, Queue, TaskInfo};
 use knhk_mesh::{DirectMessage, Mesh};
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
@@ -225,11 +225,28 @@ async fn work(agent: &Agent) {
     }
 }
 
+/// Whether `missing_writes` names the node of an earlier attempt, which has handed `task` on too.
+/// The field has only one node, so the writes of the author may be missing as well.
+async fn names_earlier_worker(queue: &Queue, task: &TaskInfo) -> Result<bool, String> {
+    let Some(missing) = task.missing_writes else { return Ok(false) };
+    if task.author.as_ref().is_some_and(|(author, _)| *author == missing) {
+        return Ok(false);
+    }
+
+    let history = Box::pin(queue.get(&task.id)).await.map_err(text)?.history;
+    Ok(history.iter().any(|attempt| attempt.node == missing && attempt.fence < task.fence))
+}
+
 async fn run_attempt(agent: &Agent, attempt: Attempt) -> Result<(), String> {
     let task = attempt.task().clone();
-    let body = agent.mesh.queue(NAME).read(&task.body).await.map_err(text)?;
-    let number = number_in(&body)?;
-    let result = read(agent, number, task.missing_writes).await;
+    let queue = agent.mesh.queue(NAME);
+    let number = number_in(&queue.read(&task.body).await.map_err(text)?)?;
+
+    let result = if names_earlier_worker(&queue, &task).await? {
+        Err("the writes of an earlier attempt are missing".into())
+    } else {
+        read(agent, number, task.missing_writes).await
+    };
     note!("handover of #{number} in a task: {result:?}");
 
     let number = write(agent, "worker").await?;

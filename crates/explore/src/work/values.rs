@@ -10,7 +10,7 @@ use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 
 use super::agent::Agent;
-use crate::disks::{Needle, Part};
+use crate::disks::{has_synced_record, has_synced_removal};
 use crate::plan::Fault;
 use crate::random::{any_of, below, chance, content, next_number, number_of};
 use crate::records::{Durability, Match, Tracked};
@@ -154,8 +154,8 @@ async fn record(
             if seq.is_none() {
                 return;
             }
-            let needle = Needle { part: Part::State, bytes: &hlc.0.to_le_bytes(), since: asked };
-            if !needle.was_synced_by(agent.node) {
+            let has_synced = if is_removal { has_synced_removal } else { has_synced_record };
+            if !has_synced(agent.node, hlc, asked) {
                 SYNCED_FIRST.broken(format!("{} acknowledges write #{number}", agent.node));
             }
             writes[position].time = Some(hlc);
