@@ -208,6 +208,26 @@ pub(crate) async fn begin_term(voter: Arc<Voter>, reports: Reports) {
     comparison.end_start();
 }
 
+/// A single voter calls this before it hands over. A member whose log it has not compared may
+/// follow a lost announcement with a later term, and would ignore the successor for ever. So the
+/// term rises by the clock, as the fences do.
+pub(crate) async fn skip_lost_terms(voter: &Voter) {
+    let is_compared = voter.comparison.unanswered.lock().is_empty();
+    if is_compared || !voter.members().voter_ids().eq([voter.log.owner.id]) {
+        return;
+    }
+
+    let own_term = voter.raft.metrics().borrow().current_term;
+    let term = own_term.max(voter.context.clock.now().0 / 1_000);
+    voter.context.begin_hand_over();
+    campaign_above(voter, term).await;
+
+    let elected = voter.raft.wait(Some(voter.context.settings.longest_wait()));
+    if elected.metrics(|now| now.state.is_leader() && now.current_term > term, "").await.is_ok() {
+        voter.propose_best_effort(Command::Tick).await;
+    }
+}
+
 /// Starts an election in a term above `term`, also if this voter leads.
 pub(crate) async fn campaign_above(voter: &Voter, term: u64) {
     let own = voter.raft.metrics().borrow().clone();

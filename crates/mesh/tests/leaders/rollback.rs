@@ -126,36 +126,43 @@ async fn a_voter_goes_on_without_its_learner_and_merges_that_copy_when_it_return
     assert!(has_work(&ada, "meanwhile").await, "the learner has the new log");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_learner_is_merged_although_the_voter_has_handed_over_before_it_returns() {
-    for restarts in [0, 3] {
-        let mut cluster = Cluster::new("AaA", 2, 1).await;
-        until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
-        work(&cluster.nodes[0], "old").await;
-        let before = snapshot(&mut cluster, 0).await;
-        // The lost part of the log has the same term as the new one, or later terms.
-        for _ in 0..restarts {
-            claim(&cluster.nodes[0], "lock").await.unwrap().release().await.unwrap();
-            snapshot(&mut cluster, 0).await;
-        }
-        until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
-        work(&cluster.nodes[0], "lost").await;
-        cluster.kill(1).await;
-
-        roll_back(&mut cluster, 0, &before, false).await;
-        work(&cluster.nodes[0], "meanwhile").await;
-        work(&cluster.nodes[0], "too").await;
-        cluster.add().await;
-        until_copies(&cluster.nodes[0], &["n0", "n2"]).await;
-        cluster.nodes[0].close().await;
-        let successor = cluster.nodes[2].clone();
-        work(&successor, "later").await;
-
-        cluster.restart(1, true).await;
-        for name in ["lost", "old", "meanwhile", "later"] {
-            assert!(has_work(&successor, name).await);
-        }
+/// The voter goes back by so many `restarts`, and hands over before its learner returns.
+async fn learner_returns_to_successor(restarts: usize) {
+    let mut cluster = Cluster::new("AaA", 2, 1).await;
+    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    work(&cluster.nodes[0], "old").await;
+    let before = snapshot(&mut cluster, 0).await;
+    for _ in 0..restarts {
+        claim(&cluster.nodes[0], "lock").await.unwrap().release().await.unwrap();
+        snapshot(&mut cluster, 0).await;
     }
+    until_copies(&cluster.nodes[0], &["n0", "n1"]).await;
+    work(&cluster.nodes[0], "lost").await;
+    cluster.kill(1).await;
+
+    roll_back(&mut cluster, 0, &before, false).await;
+    work(&cluster.nodes[0], "meanwhile").await;
+    work(&cluster.nodes[0], "too").await;
+    cluster.add().await;
+    until_copies(&cluster.nodes[0], &["n0", "n2"]).await;
+    cluster.nodes[0].close().await;
+    let successor = cluster.nodes[2].clone();
+    work(&successor, "later").await;
+
+    cluster.restart(1, true).await;
+    for name in ["lost", "old", "meanwhile", "later"] {
+        assert!(has_work(&successor, name).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_successor_merges_the_learner_of_a_rolled_back_voter_that_has_reused_its_term() {
+    learner_returns_to_successor(0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_successor_merges_the_learner_of_a_rolled_back_voter_that_has_lost_terms() {
+    learner_returns_to_successor(3).await;
 }
 
 #[tokio::test(start_paused = true)]

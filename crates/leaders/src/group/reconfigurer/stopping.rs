@@ -7,6 +7,7 @@ use super::{ChangeError, Reconfigurer};
 use crate::group::choice::{Candidate, State};
 use crate::group::regions::defer_other_regions;
 use crate::protocol::{NodeKey, StopOutcome, VoterId};
+use crate::raft::rollback::skip_lost_terms;
 use crate::raft::voter::{Voter, has_entry};
 
 impl Reconfigurer {
@@ -26,6 +27,9 @@ impl Reconfigurer {
 
         if voter.is_seated(node) {
             mark_as_stopping(&mut candidates, node, for_good);
+            if candidates.iter().any(|it| it.seat.is_none() && it.state == State::Here) {
+                skip_lost_terms(voter).await;
+            }
             choose_voters(voter, &mut self.pauses, &mut candidates, size, Occasion::HandOver)
                 .await?;
         }
