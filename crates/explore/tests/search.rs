@@ -52,6 +52,7 @@ fn the_page_of_guarantees_names_only_rules_that_exist() {
 #[test]
 fn each_rule_has_a_planted_fault() {
     let patch = concat!(
+        include_str!("../planted/backup.patch"),
         include_str!("../planted/copies.patch"),
         include_str!("../planted/core.patch"),
         include_str!("../planted/freeing.patch"),
@@ -59,6 +60,7 @@ fn each_rule_has_a_planted_fault() {
         include_str!("../planted/mesh.patch"),
         include_str!("../planted/old_backup.patch"),
         include_str!("../planted/safety.patch"),
+        include_str!("../planted/signing.patch"),
         include_str!("../planted/steps.patch"),
         include_str!("../planted/store.patch"),
         include_str!("../planted/table.patch")

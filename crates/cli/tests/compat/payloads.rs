@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh_gateway::{Method, Request};
-use knhk_mesh_testkit::{InTime, Node, on_loopback, until};
+use knhk_mesh_testkit::{InTime, Node, Run, on_loopback, until};
 use serde_json::{Value, json};
 
 use super::accidents::{ask, find, read};
@@ -151,6 +151,57 @@ fn a_backup_has_the_same_whichever_release_has_restored_it() {
             recover(&una);
             assert_holds_all_work(&old, &una);
         }
+    }
+}
+
+/// Waits for the end of a restore, which must have left no payload as a file.
+fn assert_ends_without_files(node: &Node) {
+    let contents = node.data.join("restored.contents");
+    until("the end of the restore", || (!contents.exists()).then_some(()));
+    assert!(!node.data.join("restored").exists());
+    assert!(!node.data.join("files/mesh-tasks").exists());
+}
+
+#[test]
+fn the_payloads_of_a_backup_return_to_the_table_also_through_a_backup_before_the_recovery() {
+    for mut old in all() {
+        old.birth_time = 2;
+        old.run("restore una.backup --newest --data-dir first");
+        let una = old.up("first", None);
+        let again = old.folder.path("again.backup");
+        // It is written, and called incomplete because val is offline.
+        una.ask(&["backup", again.to_str().unwrap(), "--with-keys", "--timeout", "2m"]);
+        una.kill();
+
+        let restore = ["restore", "again.backup", "--newest", "--data-dir", "second"];
+        old.command().args(restore).finish();
+        let una = old.up("second", None);
+        recover(&una);
+        assert_ends_without_files(&una);
+        assert_holds_payloads(&una);
+    }
+}
+
+#[test]
+fn a_merged_backup_brings_its_payloads_into_the_table_or_into_the_list() {
+    for mut old in all() {
+        for name in ["leaders.redb", "leaders.tasks"] {
+            std::fs::remove_file(old.folder.path("val").join(name)).unwrap();
+        }
+        let val = old.up("val", None);
+        recover(&val);
+        val.tell(&["task", "add", "bulk", "another body", "--id", "part-2"]);
+
+        old.birth_time = 2;
+        old.run("restore una.backup --data-dir new");
+        let una = old.up("new", Some(&val));
+        assert_ends_without_files(&una);
+        assert_holds_payloads(&val);
+        assert!(!val.data.join("files/mesh-tasks").exists());
+
+        let listed: Value = serde_json::from_str(&read(&old, "new/unmerged.jsonl")).unwrap();
+        let body = read(&old, &format!("new/{}", listed["body_path"].as_str().unwrap()));
+        assert!(body == payload("<2>", 30_000), "{}", listed["id"]);
     }
 }
 
