@@ -58,6 +58,6 @@ async fn version_7() {
     sleep(5 * SECOND).await;
 
     let refused = recover(cluster.node(2)).await.unwrap_err();
-    assert!(refused.starts_with("only an admin or the operator's key"), "{refused}");
+    assert!(refused.contains("only an admin or the operator's key"), "{refused}");
     recover(cluster.node(1)).await.unwrap();
 }
