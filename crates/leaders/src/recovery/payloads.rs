@@ -26,8 +26,8 @@ use crate::protocol::attachments::MAX_ATTACHED;
 use crate::protocol::files::Content;
 use crate::protocol::quotas::Size;
 use crate::protocol::settings::Settings;
-use crate::protocol::tasks::{Part, fingerprint};
-use crate::protocol::{ClaimError, Name, PAGE, content_of, typed};
+use crate::protocol::tasks::{Part, Task, fingerprint};
+use crate::protocol::{ClaimError, Name, PAGE, StoredName, content_of, typed};
 
 const _: () = assert!(MAX_BYTES == MAX_ATTACHED as u64);
 
@@ -68,8 +68,8 @@ impl Attacher {
     pub(super) fn attach_to(&mut self, part: &mut Part) -> io::Result<()> {
         let Some(contents) = &self.contents else { return Ok(()) };
         let scope = scope_of_region(&part.queue.region);
-        for payload in part.tasks.iter_mut().flat_map(|task| task.payloads_mut()) {
-            let Some(name) = payload.stored().filter(|name| name.fits_log()) else { continue };
+        for payload in part.tasks.iter_mut().flat_map(Task::payloads_mut) {
+            let Some(name) = payload.stored().filter(StoredName::fits_log) else { continue };
             let content = content_of(&name, scope);
             let added_bytes = if self.attached.contains(&content) { 0 } else { content.size };
             if added_bytes <= self.free_bytes
