@@ -34,6 +34,7 @@ mod copies;
 mod delays;
 mod delegates;
 mod deleting_load;
+mod far_backup;
 mod found;
 mod healing;
 mod initial_sync;
