@@ -57,6 +57,8 @@ pub enum RefusalCause {
     OtherHolder,
     #[error("the name does not belong to the caller's region")]
     CallerOutsideRegion,
+    #[error("the table has tasks or claims of another region than the caller's")]
+    TableHasOtherRegion,
     #[error("another group decides for the region")]
     OtherGroup,
     #[error("the pass of the caller has not arrived yet")]
@@ -155,7 +157,7 @@ impl RefusalCause {
             }
             Self::JobRuns => Some(Outcome::Task(TaskOutcome::State(TaskState::Waiting))),
             Self::Outdated => Some(Outcome::Outdated),
-            Self::RegionMoves => Some(Outcome::Elsewhere),
+            Self::RegionMoves | Self::TableHasOtherRegion => Some(Outcome::Elsewhere),
             _ => None,
         }
     }

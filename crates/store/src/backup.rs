@@ -23,6 +23,10 @@ use crate::fs::StoreError;
 use crate::fs::advice::RESTORING;
 use crate::fs::new_file::{self, NewFile};
 
+/// The content of the marker [`RESTORING`] while only the claims and tasks are restored.
+#[doc(hidden)]
+pub const ONLY_QUEUES: &str = "queues";
+
 /// The node's own records in a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Summary {
@@ -56,6 +60,9 @@ pub struct Gaps {
     pub tasks: u64,
     /// The number of lines in the node's `unmerged.jsonl`.
     pub unmerged: u64,
+    /// The number of superseded or restored copies of the claims and tasks that the node has not
+    /// merged yet, and that have something which the backup lacks.
+    pub copies: u64,
     /// Whether it lacks all claims and tasks, although the mesh has voters.
     pub queues: bool,
     /// Whether the cause of that is a node without the feature `queues`. The file does not say so.
@@ -77,7 +84,7 @@ impl Gaps {
         let mut steps = Vec::new();
         if self.needs_feature {
             steps.push("go to a member that has the feature `queues`");
-        } else if self.records || self.queues {
+        } else if self.records || self.queues || self.copies > 0 {
             steps.push("follow what `knhk-mesh status` says");
         }
         if self.files > 0 {
@@ -114,6 +121,9 @@ impl fmt::Display for Gaps {
         } else if self.queues {
             parts.push("the claims and tasks, because no leader answered".into());
         }
+        if self.copies > 0 {
+            parts.push("the claims and tasks of a copy that its node has not merged yet".into());
+        }
         if self.records {
             parts.push("the values that its node had not caught up with".into());
         }
@@ -145,6 +155,8 @@ pub struct Contents {
     pub lost_tasks: u64,
     /// The number of lines in the node's `unmerged.jsonl`, which no backup includes.
     pub unmerged: u64,
+    /// See [`Gaps::copies`].
+    copies_left_out: u64,
     /// See [`Gaps::queues`].
     lacks_queues: bool,
     /// See [`Gaps::records`].
@@ -165,6 +177,7 @@ impl Contents {
             files_missing: 0,
             lost_tasks: 0,
             unmerged: 0,
+            copies_left_out: 0,
             lacks_queues: false,
             lacks_records: false,
         }
@@ -178,6 +191,7 @@ impl Contents {
             files: self.files_missing,
             tasks: self.lost_tasks,
             unmerged: self.unmerged,
+            copies: self.copies_left_out,
             queues: self.lacks_queues,
             records: self.lacks_records,
         }
@@ -189,6 +203,7 @@ impl Contents {
         Contents {
             lost_tasks: gaps.tasks,
             unmerged: gaps.unmerged,
+            copies_left_out: gaps.copies,
             lacks_queues: gaps.queues,
             lacks_records: gaps.records,
             ..self
@@ -360,18 +375,44 @@ fn read_database<T: Send>(
     found.and_then(|found| found.ok_or_else(missing)).map_err(RestoreError::Copy)
 }
 
+/// Whether a restore of the whole node into `folder` was interrupted.
+#[doc(hidden)]
+#[must_use]
+pub fn is_restoring_all(folder: &Path) -> bool {
+    let marker = folder.join(RESTORING);
+    marker.exists() && !std::fs::read_to_string(&marker).is_ok_and(|text| text == ONLY_QUEUES)
+}
+
 /// Adds the claims and tasks of the backup `from` to the folder of a stopped node, for the next
 /// recovery. The caller has checked with [`inspect`] that it is a backup of that node.
 #[doc(hidden)]
 pub fn restore_queues(from: &Path, folder: &Path) -> Result<(), RestoreError> {
     let failed = |why: io::Error| RestoreError::Io { path: folder.into(), reason: why.to_string() };
+    if is_restoring_all(folder) {
+        let reason = io::Error::other("a restore without --queues has not finished: repeat it");
+        return Err(RestoreError::Copy(StoreError::Unusable { path: folder.into(), reason }));
+    }
     with_files::unpack(from, folder)?;
+
+    // A backup that turns out to be damaged leaves no marker.
+    read_database(from, |backup| Ok(replace_queues(backup, folder)))?.map_err(failed)
+}
+
+/// Puts the note and the tables of `backup` in place of those in `folder`. No node starts there
+/// until all of them are written.
+fn replace_queues(backup: &redb::Database, folder: &Path) -> io::Result<()> {
+    let of_queues = folder.join(RESTORING);
+    new_file::replace(&of_queues, ONLY_QUEUES.as_bytes())?;
 
     let name = crate::restored::FILE;
     let reason = "They are the claims and tasks of a backup that was restored before another one";
-    let names = [&[name][..], &crate::restored::TABLES].concat();
-    knhk_mesh_base::fs::aside::set_aside(folder, name, &names, reason).map_err(failed)?;
-    read_database(from, |backup| Ok(unpack_note(backup, folder)))?.map_err(failed)
+    // The note moves last, because a table without it would not make a group skip fences.
+    let names = [&crate::restored::TABLES[..], &[name]].concat();
+    knhk_mesh_base::fs::aside::set_aside(folder, name, &names, reason)?;
+    unpack_note(backup, folder)?;
+
+    std::fs::remove_file(&of_queues)?;
+    new_file::sync_folder_of(&of_queues)
 }
 
 /// Like [`restore`]. `former` is the id that the mesh had in release 5034089, if it is known.

@@ -34,7 +34,7 @@ const CHUNK_BYTES: usize = (256 << 10) - 1_024;
 const PEERS: &str = "peers";
 const MEMBERSHIP: &str = "membership";
 const OPERATOR_KEY: &str = "operator.key";
-/// Format 1 of what the backup lacks besides files: four numbers of 8 bytes, in little endian.
+/// Format 1 of what the backup lacks besides files: five numbers of 8 bytes, in little endian.
 const GAPS: &str = "gaps-1";
 /// The node's credentials and settings, besides its key. `invitations` is left out, because
 /// restoring it would make used invitations valid again.
@@ -93,7 +93,8 @@ impl PackedFiles {
     /// Records what the backup lacks, so that its restore can say so.
     pub fn set_gaps(&mut self, gaps: Gaps) {
         if !gaps.is_empty() {
-            let numbers = [gaps.tasks, gaps.unmerged, gaps.queues.into(), gaps.records.into()];
+            let numbers =
+                [gaps.tasks, gaps.unmerged, gaps.queues.into(), gaps.records.into(), gaps.copies];
             self.0.insert(GAPS.into(), numbers.map(u64::to_le_bytes).concat());
         }
     }
@@ -109,6 +110,7 @@ impl PackedFiles {
             unmerged: number(1),
             queues: number(2) != 0,
             records: number(3) != 0,
+            copies: number(4),
         }
     }
 

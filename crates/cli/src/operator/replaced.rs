@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use knhk_mesh::key_file::KEY_FILE;
+use knhk_mesh::storage::backup::ONLY_QUEUES;
 use knhk_mesh::storage::{RESTORING, aside, is_locked, new_file};
 
 use super::key;
@@ -27,6 +28,8 @@ pub(super) struct Replaced {
     names: Vec<String>,
     /// Whether this restore has made the marker, which has the name of the folder `aside`.
     owns_marker: bool,
+    /// Whether that has taken the place of the marker of an interrupted `restore --queues`.
+    had_queues_marker: bool,
 }
 
 impl Replaced {
@@ -35,8 +38,13 @@ impl Replaced {
     pub(super) fn begin(folder: &Path, backup: &Path) -> Result<Self, Failure> {
         require_stopped(folder)?;
         let aside = folder.join(format!("replaced-{}", key::now().0));
-        let mut replaced =
-            Replaced { folder: folder.into(), aside, names: Vec::new(), owns_marker: false };
+        let mut replaced = Replaced {
+            folder: folder.into(),
+            aside,
+            names: Vec::new(),
+            owns_marker: false,
+            had_queues_marker: false,
+        };
         let stays = [KEY_FILE, "membership", "invitations", AGENT_TOKENS_FILE];
         let starts = IDENTITY_FILES.into_iter().filter(|start| !stays.contains(start));
         let starts: Vec<_> = starts.chain(["topics.", "restored"]).collect();
@@ -63,7 +71,9 @@ impl Replaced {
 
         // After an interruption, the rest of the former node joins the files that have moved.
         let marker = self.folder.join(RESTORING);
-        if let Ok(earlier) = fs::read_to_string(&marker) {
+        let earlier = fs::read_to_string(&marker).ok();
+        self.had_queues_marker = earlier.as_deref() == Some(ONLY_QUEUES);
+        if let Some(earlier) = earlier.filter(|_| !self.had_queues_marker) {
             let is_name =
                 earlier.strip_prefix("replaced-").is_some_and(|it| it.parse::<u64>().is_ok());
             let earlier = self.folder.join(earlier);
@@ -108,7 +118,12 @@ impl Drop for Replaced {
         if self.owns_marker {
             // It has only links or copies.
             let _ = fs::remove_dir_all(self.aside.join("files"));
-            let _ = fs::remove_file(self.folder.join(RESTORING));
+            let marker = self.folder.join(RESTORING);
+            // A marker that stays keeps the node from starting, which is safe.
+            let _ = match self.had_queues_marker {
+                true => new_file::replace(&marker, ONLY_QUEUES.as_bytes()),
+                false => fs::remove_file(marker),
+            };
         }
         let _ = fs::remove_dir(&self.aside);
     }

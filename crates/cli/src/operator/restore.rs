@@ -10,7 +10,7 @@ use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Contents, Gaps, RestoreError, Trust};
-use knhk_mesh::storage::{RESTORING, text_file};
+use knhk_mesh::storage::text_file;
 use serde_json::{Value, json};
 
 use super::replaced::{Replaced, require_stopped};
@@ -91,7 +91,7 @@ pub(crate) fn run(restore: &Restore, json: bool) -> Result<(), Failure> {
 
 /// A restore that was interrupted near its end has left a store, which the next one replaces.
 fn replaces(restore: &Restore, folder: &Path) -> bool {
-    restore.replace || (folder.join(RESTORING).exists() && folder.join("state.redb").exists())
+    restore.replace || (backup::is_restoring_all(folder) && folder.join("state.redb").exists())
 }
 
 /// Copies standard input into `folder`, because a backup is not read in order.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::reconfigurer::StopRequest;
 use crate::context::Context;
 use crate::fs::blocking;
-use crate::merge::superseded::Superseded;
+use crate::merge::superseded::{BACKUP_SLOT, Superseded};
 use crate::protocol::GroupId;
 use crate::protocol::copies::LogPosition;
 use crate::protocol::files::Content;
@@ -72,6 +72,13 @@ pub(crate) struct Outgoing {
     pub(crate) table: Arc<Frozen>,
     /// The offset of the next part, and the bytes from there on.
     pub(crate) rest: Option<(u64, Encoded)>,
+}
+
+/// The copies of one scope on this node.
+pub(crate) struct OwnCopies {
+    pub(crate) of_log: Option<LogCopy>,
+    /// Beside a sound log, a restored backup. Otherwise the newest of all that is set aside.
+    pub(crate) other: Option<LogCopy>,
 }
 
 /// The voters of this node.
@@ -217,7 +224,7 @@ impl Voters {
         self.last_failure.lock().clone()
     }
 
-    pub(super) fn note_failure(&self, failure: Failure) {
+    pub(crate) fn note_failure(&self, failure: Failure) {
         *self.last_failure.lock() = Some((failure, Instant::now()));
     }
 
@@ -293,8 +300,14 @@ impl Voters {
         guard.replace_log(NewLog::NewSeat { group, inherited, source }).await
     }
 
-    /// The claims and tasks of `scope` that this node has, also in a log that does not vote.
+    /// The newest claims and tasks of `scope` that this node has, also in a log that does not vote.
     pub async fn own_copy(&self, scope: Scope) -> io::Result<Option<LogCopy>> {
+        let OwnCopies { of_log, other } = self.own_copies(scope).await?;
+        // Among equal ones, the last counts.
+        Ok([other, of_log].into_iter().flatten().max_by_key(|copy| copy.position))
+    }
+
+    pub(crate) async fn own_copies(&self, scope: Scope) -> io::Result<OwnCopies> {
         let mut guard = self.lock(scope).await;
         let log = match (guard.own_log().await, self.context.folder.clone()) {
             // Opening a log writes to it, which a full disk prevents.
@@ -305,13 +318,16 @@ impl Voters {
         };
         let of_log = log.as_ref().and_then(LogCopy::of);
         if of_log.is_some() && log.is_some_and(|log| !log.is_unfinished_recovery()) {
-            return Ok(of_log);
+            // The log may be on a disk that went back to before the backup.
+            let backup = self.superseded.get(scope, BACKUP_SLOT).filter(|saved| !saved.is_merged);
+            let other = backup.map(|saved| Arc::unwrap_or_clone(saved.copy));
+            return Ok(OwnCopies { of_log, other });
         }
 
         // Among equal ones, the last counts.
         let superseded = self.superseded.latest(scope).map(Arc::unwrap_or_clone);
-        let all = [guard.salvaged().await, superseded, of_log];
-        Ok(all.into_iter().flatten().max_by_key(|copy| copy.position))
+        let others = [guard.salvaged().await, superseded].into_iter().flatten();
+        Ok(OwnCopies { of_log, other: others.max_by_key(|copy| copy.position) })
     }
 
     /// What this node knows of the claims of `scope`; a table that is not open if nothing.

@@ -18,6 +18,7 @@ use knhk_mesh_core::identity::Scope;
 use knhk_mesh_store::restored;
 use knhk_mesh_table::{Decoder, Table};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::unmerged::Unmerged;
 use crate::block_file::BlockFile;
@@ -80,6 +81,8 @@ pub struct Superseded {
     /// By scope.
     slots: Mutex<[[Option<Saved>; SLOTS]; 2]>,
     merges: AtomicU64,
+    /// Changes when a copy is marked as merged.
+    marked: watch::Sender<()>,
     /// What a merge has left, or what has found no slot.
     pub unmerged: Unmerged,
 }
@@ -94,6 +97,7 @@ impl Superseded {
                 read_slots(folder, Scope::Region)?,
             ]),
             merges: AtomicU64::new(0),
+            marked: watch::Sender::default(),
             unmerged: Unmerged::read(&folder.path),
         })
     }
@@ -163,9 +167,25 @@ impl Superseded {
         match &mut self.slots.lock()[scope as usize][slot] {
             Some(saved) if Arc::ptr_eq(&saved.copy, copy) => {
                 saved.is_merged = true;
+                self.marked.send_replace(());
                 true
             }
             _ => false,
+        }
+    }
+
+    /// The copies that are not merged yet.
+    pub(crate) fn waiting(&self, scope: Scope) -> Vec<Arc<LogCopy>> {
+        let slots = self.slots.lock()[scope as usize].clone();
+        slots.into_iter().flatten().filter(|it| !it.is_merged).map(|it| it.copy).collect()
+    }
+
+    /// Returns when all copies of `scope` are merged.
+    pub(crate) async fn until_merged(&self, scope: Scope) {
+        let mut marked = self.marked.subscribe();
+        while !self.waiting(scope).is_empty() {
+            // The sender is a part of `self`.
+            let _ = marked.changed().await;
         }
     }
 

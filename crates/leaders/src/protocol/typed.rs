@@ -147,8 +147,13 @@ pub(crate) fn copy_part(region: String, copy: LogPosition, offset: u64) -> Typed
     typed!(Request::CopyPart { region, copy, offset }, Answer::CopyPart(bytes) => bytes)
 }
 
-pub(crate) fn table_part(region: String, transfer: u64, offset: u64) -> Typed<Vec<u8>> {
-    typed!(Request::TablePart { region, transfer, offset }, Answer::CopyPart(bytes) => bytes)
+/// The reply is `None` if the table must not get into the region of the caller.
+pub(crate) fn table_part(region: String, transfer: u64, offset: u64) -> Typed<Option<Vec<u8>>> {
+    typed!(
+        Request::TablePart { region, transfer, offset },
+        Answer::CopyPart(bytes) => Some(bytes),
+        Answer::Outcome(Outcome::Elsewhere) => None,
+    )
 }
 
 pub(crate) fn compare_log(group: GroupId, end: LogEnd) -> Typed<LogComparison> {

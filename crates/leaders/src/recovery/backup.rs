@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_node::protocol::scope_of_region;
@@ -22,6 +23,7 @@ use tokio::time::timeout;
 
 use super::table_transfer::{VERSION_OF_TRANSFERS, fetch_table, free_blocks};
 use crate::client::Client;
+use crate::context::Context;
 use crate::dropped::Dropped;
 use crate::fs::{blocking, new_file};
 use crate::group::voters::Voters;
@@ -64,16 +66,25 @@ pub struct SavedTable {
     pub files: BTreeMap<Content, NodeId>,
     /// Whether it has the claims and tasks of the own region.
     decides_region: bool,
+    /// Of how many copies that wait for their merge it has everything.
+    copies: usize,
 }
 
 impl SavedTable {
-    /// Describes `copy`, which is in `file`. Blocks on the disk.
-    fn of(copy: &LogCopy, file: File, own_region: &str) -> io::Result<SavedTable> {
+    /// Describes `copy`, which is in `file`, and compares it with the `waiting` copies of its
+    /// scope. Blocks on the disk.
+    fn of(
+        copy: &LogCopy,
+        file: File,
+        own_region: &str,
+        waiting: &[Arc<LogCopy>],
+    ) -> io::Result<SavedTable> {
         let table = &copy.table;
         let decides_region = table.decides(own_region);
         let lost = table.tasks.lost();
+        let copies = waiting.iter().filter(|other| has_all_of(copy, other)).count();
         let mut saved =
-            SavedTable { file, claims: 0, lost, files: BTreeMap::new(), decides_region };
+            SavedTable { file, claims: 0, lost, files: BTreeMap::new(), decides_region, copies };
 
         for region in table.regions() {
             if !(region.is_empty() || region == own_region && decides_region) {
@@ -93,6 +104,32 @@ impl SavedTable {
     }
 }
 
+/// Whether a merge of `other` would add nothing to `copy`.
+fn has_all_of(copy: &LogCopy, other: &LogCopy) -> bool {
+    match other.table.head() {
+        // A table before version 4 has no events.
+        0 => copy.position.covers(&other.position),
+        head => copy.table.knows(head),
+    }
+}
+
+/// Why an attempt has brought no table.
+struct NoTable {
+    why: String,
+    /// Whether another attempt may succeed.
+    is_transient: bool,
+}
+
+impl NoTable {
+    fn for_now(why: &str) -> Self {
+        NoTable { why: why.into(), is_transient: true }
+    }
+
+    fn for_good(why: &str) -> Self {
+        NoTable { why: why.into(), is_transient: false }
+    }
+}
+
 /// The claims and tasks of the mesh and of the own region.
 #[derive(Default)]
 pub struct SavedWork {
@@ -104,6 +141,8 @@ pub struct SavedWork {
     pub pinned: Contents,
     /// Whether some are not known here.
     pub is_incomplete: bool,
+    /// The number of copies that wait for their merge, and have something that the tables lack.
+    pub copies_left_out: u64,
 }
 
 /// Saves the claims and tasks for the backup `to`. Tasks without a table go to the empty file
@@ -115,12 +154,29 @@ pub async fn save_work(
     to: &Path,
 ) -> Result<SavedWork, SaveError> {
     let tasks = SavedTasks::create(staging);
-    let mut saver = Saver { voters, client, to, tasks, work: SavedWork::default() };
+    let context = voters.context();
+    let superseded = voters.superseded();
+    for scope in Scope::ALL {
+        let has_copies = !superseded.waiting(scope).is_empty();
+        if has_copies && client.has_leader(context.region_of(scope)).await {
+            // A copy that takes longer is counted below.
+            let _ = timeout(10 * context.settings.failover, superseded.until_merged(scope)).await;
+        }
+    }
+
+    // A copy that is merged from now on may be missing from the tables all the same.
+    let waiting = Scope::ALL.map(|scope| superseded.waiting(scope));
+    let mut saver = Saver { voters, client, to, tasks, waiting, work: SavedWork::default() };
     for scope in Scope::ALL {
         if !(saver.save_from_leader(scope).await? || saver.save_known_here(scope).await?) {
             saver.work.is_incomplete = true;
             break;
         }
+    }
+
+    for (waiting, table) in saver.waiting.iter().zip(&saver.work.tables) {
+        let saved = table.as_ref().map_or(0, |table| table.copies);
+        saver.work.copies_left_out += (waiting.len() - saved) as u64;
     }
     Ok(saver.work)
 }
@@ -131,6 +187,8 @@ struct Saver<'a> {
     to: &'a Path,
     /// Those of [`SavedWork::without_table`].
     tasks: SavedTasks,
+    /// The copies that waited for their merge at the beginning, by scope.
+    waiting: [Vec<Arc<LogCopy>>; 2],
     work: SavedWork,
 }
 
@@ -146,7 +204,7 @@ impl Saver<'_> {
         let region = context.region_of(scope);
         // A table has all that any member may read, so only those that may lead get it.
         let tries = if context.may_lead().await.unwrap_or(false) { TABLE_TRIES } else { 0 };
-        for _ in 0..tries {
+        for tries_left in (0..tries).rev() {
             let Some(group) = self.client.answering_group(region).await else { return Ok(false) };
             if group.scope() != scope {
                 if self.has_region_in_mesh_table() {
@@ -155,11 +213,26 @@ impl Saver<'_> {
                 break;
             }
 
-            if let Some(known) = context.announced(region).filter(|known| known.group == group)
-                && let Some(table) = self.current_table(scope, &known).await?
-            {
-                self.work.tables[scope as usize] = Some(table);
-                return Ok(true);
+            let known = context.announced(region);
+            let attempt = match known.as_ref().filter(|known| known.group == group) {
+                Some(known) => self.current_table(scope, known).await?,
+                None => Err(NoTable::for_now("the group is not announced")),
+            };
+            match attempt {
+                Ok(table) => {
+                    self.work.tables[scope as usize] = Some(table);
+                    return Ok(true);
+                }
+                Err(NoTable { is_transient: true, .. }) if tries_left > 0 => {
+                    wait_for_other_leader(context, region, known.as_ref()).await;
+                }
+                Err(NoTable { why, .. }) => {
+                    tracing::warn!(
+                        target: "knhk_mesh", region, why,
+                        "the backup has no table, and saves the tasks one by one"
+                    );
+                    break;
+                }
             }
         }
 
@@ -176,10 +249,10 @@ impl Saver<'_> {
         &self,
         scope: Scope,
         known: &Announcement,
-    ) -> io::Result<Option<SavedTable>> {
+    ) -> io::Result<Result<SavedTable, NoTable>> {
         if let Some(copy) = current_copy(self.voters, scope, known).await {
-            match self.save_copy(copy).await {
-                Ok(table) => return Ok(Some(table)),
+            match self.save_copy(scope, copy).await {
+                Ok(table) => return Ok(Ok(table)),
                 Err(SaveError::Destination(error)) => return Err(error),
                 Err(SaveError::Source(error)) => {
                     tracing::warn!(target: "knhk_mesh", %error, "the own tasks cannot be read");
@@ -189,22 +262,29 @@ impl Saver<'_> {
 
         let context = self.voters.context();
         if context.common_version().await.unwrap_or(0) < VERSION_OF_TRANSFERS {
-            return Ok(None);
+            let why = "this node has no current log, and a transfer needs protocol version 8";
+            let is_transient = self.voters.voter(scope).is_some();
+            return Ok(Err(NoTable { why: why.into(), is_transient }));
         }
         let to = self.to.to_owned();
         let file = blocking(move || new_file::unnamed(&to)).await?;
         let fetched = fetch_table(context, scope, known.leader, file).await;
-        let mut table = None;
-        if let Some((copy, file)) = fetched.or_warn("the table of the leader has not arrived") {
-            let region = context.region_of(Scope::Region).to_owned();
-            let described = blocking(move || SavedTable::of(&copy, file, &region)).await;
-            table = described.or_warn("the table of the leader cannot be read");
-        }
+        let table = match fetched {
+            Ok(Some((copy, file))) => {
+                let region = context.region_of(Scope::Region).to_owned();
+                let waiting = self.waiting[scope as usize].clone();
+                let described = blocking(move || SavedTable::of(&copy, file, &region, &waiting));
+                described.await.map_err(|error| NoTable::for_now(&error.to_string()))
+            }
+            Ok(None) => Err(NoTable::for_good("the table has tasks or claims of another region")),
+            Err(error) => Err(NoTable::for_now(&error.to_string())),
+        };
         free_blocks(self.voters, &self.voters.lock(scope).await).await;
         Ok(table)
     }
 
-    async fn save_copy(&self, copy: LogCopy) -> Result<SavedTable, SaveError> {
+    async fn save_copy(&self, scope: Scope, copy: LogCopy) -> Result<SavedTable, SaveError> {
+        let waiting = self.waiting[scope as usize].clone();
         let to = self.to.to_owned();
         let region = self.voters.context().region_of(Scope::Region).to_owned();
         blocking(move || {
@@ -212,7 +292,7 @@ impl Saver<'_> {
             let written = write_file(&copy, &mut file);
             copy.table.tasks.check_store().map_err(SaveError::Source)?;
             written?;
-            SavedTable::of(&copy, file, &region).map_err(SaveError::Source)
+            SavedTable::of(&copy, file, &region, &waiting).map_err(SaveError::Source)
         })
         .await
     }
@@ -226,7 +306,7 @@ impl Saver<'_> {
                 && let Some(copy) = self.voters.own_copy(of).await.map_err(SaveError::Source)?
                 && copy.table.decides(&region)
             {
-                self.work.tables[of as usize] = Some(self.save_copy(copy).await?);
+                self.work.tables[of as usize] = Some(self.save_copy(of, copy).await?);
                 return Ok(true);
             }
         }
@@ -264,6 +344,21 @@ impl Saver<'_> {
         saved.failures.extend(new.failures);
         saved.tasks = new.tasks;
     }
+}
+
+/// Pauses between two attempts. After a hand-over, the new leader answers before its announcement
+/// arrives, so the pause ends when that names another leader than `asked`.
+async fn wait_for_other_leader(context: &Context, region: &str, asked: Option<&Announcement>) {
+    let leader_of = |known: &Announcement| (known.group.clone(), known.leader);
+    let mut announcements = context.announcements.subscribe();
+    let change = async {
+        while context.announced(region).as_ref().map(leader_of) == asked.map(leader_of) {
+            // The sender is a part of `context`.
+            let _ = announcements.changed().await;
+        }
+    };
+    // The same leader may be able to answer by then.
+    let _ = timeout(3 * context.settings.failover, change).await;
 }
 
 /// The copy of this node's log of the `known` group, once that has all that the leader has now.
@@ -345,6 +440,13 @@ async fn settings_and_pages<'a>(
 pub(super) async fn read_note(voters: &Voters) -> io::Result<Option<Note>> {
     let Some(folder) = voters.context().folder.clone() else { return Ok(None) };
     blocking(move || Note::read(&folder.path)).await.map_err(io::Error::other)
+}
+
+/// Makes the restored `backup` skip the epochs for the member that fetches it, which cannot tell it
+/// from a log. It takes no time from the clock, because a part may be encoded twice.
+pub(super) fn skip_unknown_epochs(backup: &mut LogCopy) {
+    let last = backup.table.epoch().max(backup.position.group.epoch);
+    backup.table.skip_fences(last.saturating_add(UNKNOWN_EPOCHS - 1), 0);
 }
 
 /// The epoch of a new group, where `next` follows the last one that is known.

@@ -59,9 +59,14 @@ pub(crate) async fn found(
     // A restored log may be of a later epoch than all announcements that this node has.
     let last = table.epoch().max(position.map_or(0, |position| position.group.epoch));
     check_epoch_of_copy(context, last, holder).await?;
-    let epoch = if table.is_open { epoch.max(last.saturating_add(1)) } else { epoch };
+    // The restored backup of another member arrives with its epochs skipped, which counts once.
+    let of_log = position.map_or(last, |position| position.group.epoch);
+    let has_skipped = holder != context.me && of_log < last;
+    let unskipped = if has_skipped { of_log } else { last };
+    let epoch = if table.is_open { epoch.max(unskipped.saturating_add(1)) } else { epoch };
     let epoch = epoch_after_backup(voters, epoch);
-    let may_have_forgotten = voters.is_restored() || voters.is_of_fleet();
+    let epoch = if has_skipped { epoch.max(last.saturating_add(1)) } else { epoch };
+    let may_have_forgotten = has_skipped || voters.is_restored() || voters.is_of_fleet();
     if may_have_forgotten || matches!(voters.log_fault(source), Some(LogFault::Copy)) {
         table.skip_fences(epoch, context.clock.now().0);
     }

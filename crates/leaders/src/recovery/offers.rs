@@ -18,11 +18,12 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::Recoveries;
+use super::backup::skip_unknown_epochs;
 use super::error::FoundError;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::fs::blocking;
-use crate::group::voters::Outgoing;
+use crate::group::voters::{Outgoing, OwnCopies};
 use crate::members::reaches;
 use crate::protocol::copies::{LogPosition, Offer};
 use crate::protocol::{Answer, NodeKey, typed};
@@ -195,6 +196,25 @@ impl Recoveries {
         Ok(Answer::Offer(Box::new(Offer { goes_first, copy, announced })))
     }
 
+    /// The own copy at `position`. A log is sent unchanged, because its voter may go on from it.
+    async fn copy_to_send(
+        &self,
+        scope: Scope,
+        position: LogPosition,
+    ) -> Result<LogCopy, RefusalCause> {
+        let OwnCopies { of_log, other } = self.voters.own_copies(scope).await?;
+        if let Some(copy) = of_log.filter(|copy| copy.position == position) {
+            return Ok(copy);
+        }
+
+        let copy = other.filter(|copy| copy.position == position);
+        let mut copy = copy.ok_or(RefusalCause::NotHere("a copy at that position"))?;
+        if self.voters.superseded().backup_position(scope) == Some(position) {
+            skip_unknown_epochs(&mut copy);
+        }
+        Ok(copy)
+    }
+
     /// The node `from` fetches the copy that this one has offered. A short part is the last.
     pub async fn on_copy_part(
         &self,
@@ -207,8 +227,7 @@ impl Recoveries {
         let (table, rest) = if let Some(cached) = self.voters.continue_outgoing(scope, position) {
             (cached.table, cached.rest)
         } else {
-            let copy = self.voters.own_copy(scope).await?.filter(|own| own.position == position);
-            let copy = copy.ok_or(RefusalCause::NotHere("a copy at that position"))?;
+            let copy = self.copy_to_send(scope, position).await?;
             (Arc::new(blocking(move || copy.table.freeze()).await), None)
         };
         // A part that is asked for again is encoded again, with all before it.

@@ -95,9 +95,11 @@ fn leading_copy(voters: &Voters, from: &Caller, region: &str) -> Result<LogCopy,
     running.voter.require_current()?;
     let copy = LogCopy::of(&running.voter.log).ok_or(RefusalCause::NotHere("an open table"))?;
 
-    let is_outside = !region.is_empty() && region != from.region;
-    if is_outside || has_other_region(&copy.table, &voters.context().node.region, &from.region) {
+    if !region.is_empty() && region != from.region {
         return Err(RefusalCause::CallerOutsideRegion);
+    }
+    if has_other_region(&copy.table, &voters.context().node.region, &from.region) {
+        return Err(RefusalCause::TableHasOtherRegion);
     }
     Ok(copy)
 }
@@ -138,19 +140,20 @@ async fn serve(copy: LogCopy, mut requests: mpsc::Receiver<PartRequest>) {
 }
 
 /// Writes the copy of `leader` into the empty `file`, as a superseded log, and reads it from there.
+/// Returns `None` if the table has what must not get into this region.
 pub(super) async fn fetch_table(
     context: &Context,
     scope: Scope,
     leader: NodeKey,
     mut file: File,
-) -> Result<(LogCopy, File), FetchError> {
+) -> Result<Option<(LogCopy, File)>, FetchError> {
     let transfer = context.unique_random();
     file = blocking(move || begin_file(&mut file).map(|()| file)).await?;
     let mut offset = 0;
     loop {
         let request = typed::table_part(context.region_of(scope).into(), transfer, offset);
         let part = context.handle.ask(leader, request, 20 * context.settings.failover).await;
-        let part = part.map_err(FetchError::Request)?;
+        let Some(part) = part.map_err(FetchError::Request)? else { return Ok(None) };
         let is_last = part.len() < COPY_PART_BYTES;
         offset += part.len() as u64;
         file = blocking(move || file.write_all(&part).map(|()| file)).await?;
@@ -168,7 +171,7 @@ pub(super) async fn fetch_table(
         finish_file(&mut file)?;
         Ok((read_copy(&file, blocks.as_ref())?, file))
     };
-    Ok(blocking(read).await?)
+    Ok(Some(blocking(read).await?))
 }
 
 /// Returns the blocks of dropped copies to the file system. Where there is a log, its voter does.

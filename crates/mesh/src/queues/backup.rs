@@ -24,6 +24,7 @@ pub(crate) struct Saved {
     note: Note,
     tables: [Option<SavedTable>; 2],
     is_incomplete: bool,
+    copies_left_out: u64,
 }
 
 impl Saved {
@@ -105,7 +106,12 @@ impl Queues {
 
         let region = leaders.context.region_of(Scope::Region).to_owned();
         let note = Note { was_alone: false, claims: work.without_table };
-        let saved = Saved { note, tables: work.tables, is_incomplete: work.is_incomplete };
+        let saved = Saved {
+            note,
+            tables: work.tables,
+            is_incomplete: work.is_incomplete,
+            copies_left_out: work.copies_left_out,
+        };
         Ok((saved, Pinned { contents: work.pinned, region }))
     }
 
@@ -115,6 +121,7 @@ impl Queues {
         gaps.tasks = saved.note.claims.as_ref().map_or(0, |claims| claims.tasks.lost);
         gaps.tasks += saved.tables.iter().flatten().map(|table| table.lost).sum::<u64>();
         gaps.unmerged = self.leaders.voters.superseded().unmerged.lines();
+        gaps.copies = saved.copies_left_out;
         gaps.queues = saved.is_incomplete && self.knows_voters();
         gaps
     }

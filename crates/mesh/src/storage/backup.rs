@@ -22,8 +22,8 @@ use std::path::Path;
 use knhk_mesh_core::identity::Signer;
 pub(crate) use knhk_mesh_store::backup::*;
 pub use knhk_mesh_store::backup::{
-    BackupError, Contents, Gaps, Keys, RestoreError, Summary, Trust, inspect, restore,
-    restore_queues,
+    BackupError, Contents, Gaps, Keys, ONLY_QUEUES, RestoreError, Summary, Trust, inspect,
+    is_restoring_all, restore, restore_queues,
 };
 
 use super::database;

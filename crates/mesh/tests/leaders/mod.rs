@@ -2,6 +2,7 @@
 
 mod attempts;
 mod availability;
+mod backup_faults;
 mod backup_tables;
 mod cluster;
 mod conversations;
