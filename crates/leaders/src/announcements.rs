@@ -294,9 +294,13 @@ impl Announcements {
 
     /// Follows an announcement that `sender` has sent. Within a group, only its voters are heard.
     pub(super) async fn learn_from(&self, sender: NodeKey, new: Announcement) {
-        if !self.is_possible(&new.group)
-            || (!self.accepts(&new.group) && !self.yields_at_once(&new.group).await)
-        {
+        if !self.is_possible(&new.group) {
+            return;
+        }
+        // A member that has slept may still follow a delegated group that its voter has withdrawn.
+        let is_followed = self.accepts(&new.group)
+            || (new.names(sender) && self.yields_at_once(&new.group).await);
+        if !is_followed {
             return;
         }
 

@@ -5,6 +5,7 @@
 //! - Any other group yields once half of its voters have ended.
 //! - Records arrive in any order, so a node may follow a stale proof first. It returns to the
 //!   group that has not yielded when that proves to work.
+//! - It also returns from a group that was withdrawn while it was away.
 //!
 //! Only the voters can tell whether a group works. This module lists the announcements about which
 //! it needs a [`Verdict`], and `group/contest.rs` asks for them.
@@ -63,29 +64,20 @@ impl Announcement {
         matches!(self.voters[..], [voter] if voter.node == node || self.has_learner(node))
     }
 
-    /// Whether its single voter or a learner has signed `group`. A node may have missed a recovery,
-    /// so the delegates of a learner count too.
+    /// Whether its single voter or a learner has signed `group`.
     fn yields_to(&self, group: &GroupId, gone: &BTreeSet<NodeKey>) -> bool {
-        let ([voter], Some(proof)) = (&self.voters[..], Proof::of(group)) else { return false };
-        // Any member can copy the proof of the mesh-wide group into the id of a region.
-        if proof.region != group.region {
-            return false;
-        }
-
-        for node in proof.chain.nodes().rev() {
-            if gone.contains(&node) {
-                return false;
-            }
-            // The voter's other delegates are those that it does not list any more.
-            if node == voter.node {
-                return node == proof.chain.holder();
-            }
-            if self.has_learner(node) {
-                return true;
-            }
-        }
-        false
+        signers_of(group, gone).first().is_some_and(|signer| self.lets_recover(*signer))
     }
+}
+
+/// The node that has signed the delegated `group`, and then those from which it has its right, up
+/// to the first that is `gone`.
+fn signers_of(group: &GroupId, gone: &BTreeSet<NodeKey>) -> Vec<NodeKey> {
+    // Any member can copy the proof of the mesh-wide group into the id of a region.
+    let Some(proof) = Proof::of(group).filter(|proof| proof.region == group.region) else {
+        return Vec::new();
+    };
+    proof.chain.nodes().rev().take_while(|node| !gone.contains(node)).collect()
 }
 
 /// The choice among the groups of one region.
@@ -172,7 +164,7 @@ impl Announcements {
         chosen
     }
 
-    /// Whether this node follows the delegated `group` at once, when a member tells it of that.
+    /// Whether this node follows the delegated `group` at once, when its voter tells it of that.
     pub(super) async fn yields_at_once(&self, group: &GroupId) -> bool {
         let Some(proof) = Proof::of(group) else { return false };
         if !self.signatures.is_valid(group) {
@@ -258,8 +250,7 @@ impl Contest<'_> {
         if let Some(own) = self.announcements.own_group(region)
             && own > current.group
             && self.is_delegated(&own)
-            && !current.yields_to(&own, self.gone)
-            && self.is_firm(&current) == Some(true)
+            && self.overrules(&current, &own)
         {
             let scope = own.scope();
             self.state.overruled[scope as usize] = Some(own);
@@ -269,6 +260,50 @@ impl Contest<'_> {
 
     fn is_delegated(&self, group: &GroupId) -> bool {
         self.announcements.signatures.is_delegated(group)
+    }
+
+    /// Whether the single voter of `known` yields to `group`. A learner that has led once has
+    /// delegates of any age, so these count only as far as its record shows that they are recent.
+    fn yields(&self, known: &Announcement, group: &GroupId) -> bool {
+        if known.yields_to(group, self.gone) {
+            return true;
+        }
+
+        let signers = signers_of(group, self.gone);
+        for record in self.groups.iter().copied().flatten() {
+            if !known.lets_recover(record.leader) || self.gone.contains(&record.leader) {
+                continue;
+            }
+
+            // `known` has missed a recovery.
+            let has_led_since = record.group > known.group;
+            if has_led_since && signers.contains(&record.leader) {
+                return true;
+            }
+            // Two learners of a lost voter may both have recovered, and one need not know the
+            // other. Neither would return to the group of the other, so the lesser one yields.
+            let may_be_rival = has_led_since || self.is_delegated(&known.group);
+            if may_be_rival && record.yields_to(group, self.gone) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether this node gives up its log of the greater group `own`, for the one of `current`.
+    fn overrules(&mut self, current: &Announcement, own: &GroupId) -> bool {
+        // A voter has no record yet while it begins its group.
+        let log = self.announcements.own_log(own);
+        let is_learner = !own.was_begun_by(self.announcements.me)
+            && log.is_some_and(|log| !log.seats().contains_key(&log.id));
+        if is_learner && !self.has_record(own) {
+            return self.works(current) == Some(true);
+        }
+        !self.yields(current, own) && self.is_firm(current) == Some(true)
+    }
+
+    fn has_record(&self, group: &GroupId) -> bool {
+        self.groups.iter().any(|records| records[0].group == *group)
     }
 
     /// Whether a member has announced the group. That of a retired node replaces no other.
@@ -314,7 +349,7 @@ impl Contest<'_> {
             self.asked.insert(current.clone());
             return false;
         }
-        if current.yields_to(&next.group, self.gone) || self.has_ended(current) {
+        if self.yields(current, &next.group) || self.has_ended(current) {
             return true;
         }
         if self.announcements.has_seat(&current.group) {
@@ -332,7 +367,8 @@ impl Contest<'_> {
         is_weak && self.works(next) == Some(true)
     }
 
-    /// A lesser group than the delegated `current` that has not yielded to it, and works.
+    /// A lesser group than the delegated `current` that works. It must not yield to `current`,
+    /// unless that was withdrawn.
     fn earlier_that_stands(&mut self, current: &Announcement) -> Option<Announcement> {
         if !self.is_delegated(&current.group) {
             return None;
@@ -342,10 +378,12 @@ impl Contest<'_> {
         for records in self.groups.iter().rev().filter(|it| it[0].group < current.group) {
             rivals.extend(self.credible(records));
         }
+        // The record of a group that works may still be on its way.
+        let is_withdrawn = !self.has_record(&current.group) && self.works(current) == Some(false);
         rivals.retain(|(rival, is_of_admin)| {
-            (*is_of_admin || rival.has_several_voters())
-                && !self.gone.contains(&rival.leader)
-                && !rival.yields_to(&current.group, self.gone)
+            let stands =
+                (*is_of_admin || rival.has_several_voters()) && !self.yields(rival, &current.group);
+            (stands || is_withdrawn) && !self.gone.contains(&rival.leader)
         });
         // Delegates cannot crowd out the groups of admins.
         rivals.sort_by_key(|(_, is_of_admin)| !is_of_admin);
@@ -395,7 +433,10 @@ impl Contest<'_> {
     /// Whether so many voters of `known` have ended that no majority is left. A voter that is only
     /// out of reach may still be a part of one.
     fn has_ended(&mut self, known: &Announcement) -> bool {
+        // The own voter is also absent while it restarts. Only the verdict tells that from a loss.
+        let me = self.announcements.me;
         let mut lost = self.announcements.lost_seats(known);
+        lost.retain(|id| known.voters.iter().any(|it| it.id == *id && it.node != me));
         let lacks_majority = |lost: &[VoterId]| {
             let voters = known.voters.iter();
             let left = voters.filter(|it| !lost.contains(&it.id) && !self.gone.contains(&it.node));

@@ -13,6 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use knhk_mesh_base::background::Background;
+use knhk_mesh_base::future::boxed;
+use knhk_mesh_base::simulation::injected;
 use knhk_mesh_core::identity::Scope;
 use openraft::StoredMembership;
 use tokio::sync::watch;
@@ -138,19 +141,31 @@ impl OwnLog {
 
 impl Recoveries {
     /// Lets the single voters of this node go on, whenever their logs are in doubt. Never returns.
-    pub(crate) async fn resume_single_voters(&self) {
+    pub(crate) async fn resume_single_voters(self: &Arc<Self>) {
         tokio::join!(self.resume_in(Scope::Mesh), self.resume_in(Scope::Region));
     }
 
-    async fn resume_in(&self, scope: Scope) {
+    async fn resume_in(self: &Arc<Self>, scope: Scope) {
         let mut log_changes = self.voters.log_changes(scope);
         loop {
             log_changes.mark_unchanged();
-            if let Some(own) = OwnLog::find(&self.voters, scope).await {
-                Box::pin(self.resume(own, log_changes.clone())).await;
+            let (recoveries, changes) = (Arc::clone(self), log_changes.clone());
+            let attempt = boxed(async move {
+                if let Some(own) = OwnLog::find(&recoveries.voters, scope).await {
+                    Box::pin(recoveries.resume(own, changes)).await;
+                }
+            });
+
+            // The voter holds its requests until an attempt ends, so a panic must not be the last.
+            let (part, background) = ("resumption of single voters", Background::default());
+            background.catch(part, injected::with_panic(part, self.context.me, attempt)).await;
+            if let Some(failure) = background.failures().pop() {
+                self.voters.note_failure(failure);
+                sleep(FIRST_RETRY).await;
+            } else {
+                // The sender is a part of `self`.
+                let _ = log_changes.changed().await;
             }
-            // The sender is a part of `self`.
-            let _ = log_changes.changed().await;
         }
     }
 

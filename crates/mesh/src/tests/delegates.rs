@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
+use knhk_mesh_base::simulation::injected;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_leaders::context::Context;
 use knhk_mesh_leaders::members::may_displace;
 use knhk_mesh_leaders::protocol::delegation::{Chain, MAX_EPOCHS};
 use knhk_mesh_leaders::protocol::{Announcement, GroupId, VoterAddress, typed};
 use knhk_mesh_leaders::recovery::signing::{check_epoch_of_copy, check_may_found};
+use knhk_mesh_testkit::refusals::capture_errors;
+use tempfile::TempDir;
 use tokio::time::sleep;
 
+use super::panics::{await_report, inject_panic, restart_voter};
+use super::until;
 use crate::admission::Grant;
 use crate::leaders::FoundError;
 use crate::tasks::NewTask;
@@ -44,6 +49,24 @@ async fn office(node: MeshBuilder, founder: &Mesh) -> Mesh {
 /// The only voter, and two learners.
 async fn mesh(net: &Network) -> [Mesh; 3] {
     let cloud = builder(net, 0).always_on(true).found().join().await.unwrap();
+    let ada = member(builder(net, 1), &cloud).await;
+    let bob = member(builder(net, 2), &cloud).await;
+    [cloud, ada, bob]
+}
+
+/// Like [`mesh`], with a voter that can restart from its `folder`.
+async fn mesh_with_disk(net: &Network, folder: &TempDir) -> [Mesh; 3] {
+    injected::allow_panics();
+    // The paused clock must not run far ahead of the disk.
+    tokio::spawn(async {
+        loop {
+            std::thread::sleep(Duration::from_millis(1));
+            sleep(Duration::from_millis(50)).await;
+        }
+    });
+
+    let cloud = builder(net, 0).data_dir(folder.path().join("cloud"));
+    let cloud = cloud.always_on(true).found().join().await.unwrap();
     let ada = member(builder(net, 1), &cloud).await;
     let bob = member(builder(net, 2), &cloud).await;
     [cloud, ada, bob]
@@ -92,6 +115,12 @@ async fn signed_by(node: &Mesh, chain: Chain, epoch: u16) -> GroupId {
     let mut group = GroupId::new(epoch, String::new(), node.node_id().0, 1);
     chain.sign(&trust.mesh, &trust.keypair, &mut group);
     group
+}
+
+/// The chain of a `node` that `leader` has made its delegate once, and does not list any more.
+async fn dropped_by(leader: &Mesh, node: &Mesh) -> Chain {
+    let (chain, trust) = (chain_of(leader), context(leader).handle.trust().await.unwrap());
+    chain.with(chain.delegate(&trust.mesh, &trust.keypair, node.node_id().0, ""))
 }
 
 /// Announces `node` as the only voter of `group`, and asks the `others` to join that.
@@ -233,6 +262,133 @@ async fn a_learner_that_missed_the_growth_of_its_group_returns_to_it_with_its_ta
         records.any(|(author, bytes)| *author == bob.node_id() && bytes.len() > 1)
     });
     assert_eq!(has_record.await, Some(false), "a single voter would yield to it later");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_slept_while_its_group_was_withdrawn_returns_and_displaces_nobody() {
+    let (net, folder) = (Network::in_memory(8), TempDir::new().unwrap());
+    let [cloud, ada, bob] = mesh_with_disk(&net, &folder).await;
+    net.cut([ada.local_addr(), bob.local_addr()], false);
+    let mut servers = Vec::new();
+    for number in [8, 9] {
+        let server = builder(&net, number).data_dir(folder.path().join(number.to_string()));
+        servers.push(member(server.always_on(true), &cloud).await);
+    }
+    until(async || announced(&cloud).voters.len() == 3).await;
+    bob.recover_leaders(None).await.unwrap();
+    sleep(5 * SECOND).await;
+    ada.queue("q").add(NewTask::new("body")).await.unwrap();
+    net.heal();
+    net.cut([ada.local_addr()], false);
+    sleep(40 * SECOND).await;
+    assert_work_in(0, &[&cloud, &bob]).await;
+
+    for server in servers {
+        server.leave().await;
+        sleep(20 * SECOND).await;
+    }
+    assert_eq!(announced(&cloud).voters.len(), 1);
+    assert_eq!(announced(&cloud).trailer.learners.in_sync, [bob.node_id().0]);
+    assert_eq!(announced(&ada).group.epoch, 1);
+
+    // The voter asks all members for their logs after its start.
+    restart_voter(&cloud, async || ()).await;
+    net.heal();
+    sleep(60 * SECOND).await;
+    assert_work_in(0, &[&cloud, &ada, &bob]).await;
+    assert_eq!(ada.queue("q").counts().await.unwrap().total(), 1);
+    assert!(announced(&cloud).trailer.learners.in_sync.contains(&ada.node_id().0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_voter_that_restarts_does_not_yield_to_a_stale_proof() {
+    let (net, folder) = (Network::in_memory(9), TempDir::new().unwrap());
+    let [cloud, ada, _bob] = mesh_with_disk(&net, &folder).await;
+    let eve = member(builder(&net, 3), &cloud).await;
+    announce(&eve, signed_by(&eve, dropped_by(&cloud, &eve).await, 1).await, &[&cloud]).await;
+
+    restart_voter(&cloud, async || {
+        context(&cloud).announcements.read().await;
+        assert_eq!(announced(&cloud).group.epoch, 0);
+    })
+    .await;
+    sleep(20 * SECOND).await;
+    assert_work_in(0, &[&cloud, &ada, &eve]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_voter_compares_its_log_again_after_a_panic_in_the_comparison() {
+    capture_errors();
+    let (net, folder) = (Network::in_memory(12), TempDir::new().unwrap());
+    let [cloud, ada, bob] = mesh_with_disk(&net, &folder).await;
+    ada.queue("q").add(NewTask::new("body")).await.unwrap();
+    // The comparison waits some seconds for this learner.
+    net.kill(bob.local_addr());
+    restart_voter(&cloud, async || await_report(&cloud, "log compaction", true).await).await;
+    sleep(SECOND).await;
+
+    inject_panic(&cloud, "resumption of single voters");
+
+    await_report(&cloud, "resumption of single voters", true).await;
+    sleep(10 * SECOND).await;
+    assert_work_in(0, &[&cloud, &ada]).await;
+    assert_eq!(ada.queue("q").counts().await.unwrap().total(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_a_former_leader_has_dropped_displaces_no_successor() {
+    let net = Network::in_memory(10);
+    let [cloud, ada, bob] = mesh(&net).await;
+    let eve = member(builder(&net, 3), &cloud).await;
+    let dropped = member(builder(&net, 4), &cloud).await;
+    net.cut([eve.local_addr()], false);
+    lose(&net, &dropped).await;
+    let mut stale = Vec::new();
+    for (leader, successor) in [(&cloud, &ada), (&ada, &bob)] {
+        stale.push(signed_by(&dropped, dropped_by(leader, &dropped).await, 3).await);
+        lose(&net, leader).await;
+        successor.recover_leaders(None).await.unwrap();
+        sleep(5 * SECOND).await;
+    }
+
+    net.cut([], false);
+    sleep(40 * SECOND).await;
+    let links = announced(&bob).trailer.delegations.links;
+    for former in [&cloud, &ada] {
+        assert!(links.iter().any(|link| link.node == former.node_id().0));
+    }
+
+    for group in stale {
+        announce(&eve, group, &[&bob]).await;
+        assert_work_in(2, &[&bob, &eve]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_yields_to_a_greater_one_of_a_learner_that_it_has_never_heard_of() {
+    // The order of the two ids depends on the seed.
+    for number in 3..8 {
+        let net = Network::in_memory(11);
+        let [cloud, ada, bob] = mesh(&net).await;
+        net.cut([bob.local_addr()], false);
+        let eve = member(builder(&net, number), &cloud).await;
+        sleep(45 * SECOND).await;
+        lose(&net, &cloud).await;
+        for node in [&bob, &eve] {
+            node.recover_leaders(None).await.unwrap();
+        }
+        let greater = announced(&eve).group;
+        if greater < announced(&bob).group {
+            continue;
+        }
+
+        net.heal();
+        net.kill(cloud.local_addr());
+        sleep(60 * SECOND).await;
+        assert_eq!(announced(&bob).group, greater);
+        return assert_work_in(1, &[&ada, &bob, &eve]).await;
+    }
+    panic!("no seed gives the later learner the greater id");
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,8 +17,17 @@ use crate::{Mesh, Problem, TransportKind};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-fn inject_panic(node: &Mesh, name: &'static str) {
+pub(super) fn inject_panic(node: &Mesh, name: &'static str) {
     assert!(injected::panic_in(name, node.node_id().0));
+}
+
+/// Restarts the voter of `node` by a panic, and runs `meanwhile` while the node has none.
+pub(super) async fn restart_voter(node: &Mesh, meanwhile: impl AsyncFnOnce()) {
+    let voters = &node.inner.queues.leaders.voters;
+    inject_panic(node, "log compaction");
+    until(async || voters.voter(Scope::Mesh).is_none()).await;
+    meanwhile().await;
+    until(async || voters.voter(Scope::Mesh).is_some()).await;
 }
 
 async fn problems(node: &Mesh) -> Vec<Problem> {
@@ -26,7 +35,7 @@ async fn problems(node: &Mesh) -> Vec<Problem> {
 }
 
 /// Waits until the log and the health report have the name and the text of the panic.
-async fn await_report(node: &Mesh, part: &'static str, restarts: bool) {
+pub(super) async fn await_report(node: &Mesh, part: &'static str, restarts: bool) {
     let expected = Problem::PartFailed { part, cause: "panic: injected".into(), restarts };
     until(async || problems(node).await.contains(&expected)).await;
     // The file is written on another thread, whose log the test kit does not capture.
