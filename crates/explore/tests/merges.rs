@@ -205,6 +205,33 @@ async fn steps_of_listed_task() {
     assert_eq!(count_steps(new, "q").await, 2);
 }
 
+simulated!(the_last_result_of_a_key_outlasts_a_slow_recovery, 1, slow_recovery);
+async fn slow_recovery() {
+    let cluster = start_with_short_retention(2).await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    let at_old = old.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        queue.add(task("turn").key("key")).await?;
+        let attempt = queue.take().await?;
+        Box::pin(queue.previous("turn", attempt.task().fence)).await?;
+        attempt.finish("history").await?;
+
+        // Each of these queues follows in an entry of its own, before the one of version 8.
+        for number in 0..60 {
+            mesh.queue(&format!("r{number}")).add(task("waits")).await?;
+        }
+        Ok::<_, TaskError>(())
+    });
+    at_old.await.unwrap();
+    sleep(10 * SECOND).await;
+    cluster.until_copied().await;
+
+    let _cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    new.machine.set_sync_time(Duration::from_millis(40));
+    recover(new).await;
+    assert_eq!(ids(new, TaskState::Done).await, ["turn"]);
+}
+
 simulated!(no_task_overtakes_a_listed_one_of_its_key, 1, keys);
 async fn keys() {
     let cluster = start(2, 8).await;

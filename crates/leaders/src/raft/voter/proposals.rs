@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use knhk_mesh_core::OLDEST_PROTOCOL_VERSION;
 use knhk_mesh_table::Table;
@@ -334,12 +335,14 @@ impl Voter {
         prefix.extend(positions);
 
         self.hear_leader();
-        let (after, last_batch) = {
+        let (after, last_batch, is_open) = {
             let state = self.log.state();
-            (state.table.batches, state.last_batch)
+            (state.table.batches, state.last_batch, state.table.is_open)
         };
         let now = Instant::now();
-        let elapsed = now - last_batch.unwrap_or(now);
+        // The clock of a table stands still during its import. What keeps a finished task, such as
+        // its dependents or version 8, may arrive only in a later batch.
+        let elapsed = if is_open { now - last_batch.unwrap_or(now) } else { Duration::ZERO };
 
         let unix_ms = self.leader_time_ms();
         prefix.extend(self.log.state().table.leader_time_command(unix_ms, elapsed));
