@@ -347,6 +347,7 @@ async fn second_call() {
 }
 
 /// What a worker was told, and whether its task is done after the merge.
+#[derive(Debug)]
 struct Sent {
     outcome: Result<(), TaskError>,
     counts: bool,
@@ -361,7 +362,7 @@ fn assert_no_refused_result_counts(results: &[Sent]) {
             Err(error) => assert!(!counts, "a result counts after {error:?}"),
         }
     }
-    assert!(undecided > 0, "no result was under way when the group changed");
+    assert!(undecided > 0, "no result was under way when the group changed: {results:?}");
 }
 
 /// Sends the result in one call, as the gateway does.
@@ -386,8 +387,9 @@ where
         add_tasks(voter, "q", RESULTS, 1).await;
     }
 
-    // The merge needs several round trips, so a repeated result arrives before it.
-    let _far = cluster.lines.impair(&[recovered.number], LineFault::DelayMs(200));
+    // The merge needs several round trips, so a repeated result arrives before it. That takes 3 s
+    // more if an answer is lost when a direct link replaces the relay.
+    let _far = cluster.lines.impair(&[recovered.number], LineFault::DelayMs(400));
     let outcomes = voter.call(move |mesh| async move {
         let queue = mesh.queue("q");
         let mut attempts = Vec::new();
