@@ -232,6 +232,32 @@ async fn slow_recovery() {
     assert_eq!(ids(new, TaskState::Done).await, ["turn"]);
 }
 
+simulated!(last_results_beyond_a_cut_budget_outlast_a_recovery, 1, cut_budget);
+async fn cut_budget() {
+    let cluster = start(2, 8).await;
+    let [old, new] = [0, 1].map(|number| cluster.node(number));
+    let at_old = old.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        for number in 0..300 {
+            let id = format!("turn{number}");
+            queue.add(task(&id).key(&id)).await?;
+            let attempt = queue.take().await?;
+            Box::pin(queue.previous(&id, attempt.task().fence)).await?;
+            attempt.finish("x".repeat(4_000)).await?;
+        }
+        mesh.set_task_budget(1 << 20, 600).await?;
+        mesh.task_budget().await
+    });
+    let budget = at_old.await.unwrap();
+    assert!(budget.used_bytes > budget.bytes, "{budget:?}");
+    cluster.until_copied().await;
+
+    let _cut = cluster.lines.impair(&[new.number], LineFault::Cut);
+    recover(new).await;
+    let after = new.call(|mesh| async move { mesh.task_budget().await }).await.unwrap();
+    assert_eq!((after.bytes, after.used_tasks), (budget.bytes, 300));
+}
+
 simulated!(no_task_overtakes_a_listed_one_of_its_key, 1, keys);
 async fn keys() {
     let cluster = start(2, 8).await;

@@ -420,8 +420,12 @@ impl Voter {
 
         // A request may follow in the very next entry, so the one that opens the table raises it.
         let opens_table = matches!(&part, Command::Import(import) if import.is_last);
+        // The budget follows `Begin`, and only version 8 spares last and awaited results from it.
+        let is_begin = matches!(&part, Command::Begin { .. });
         let mut commands = vec![part];
-        if opens_table {
+        if is_begin {
+            commands.extend(self.upgrade_commands(self.table_version().max(4)).await);
+        } else if opens_table {
             commands.extend(self.upgrade_commands(self.table_version()).await);
         }
 
