@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use knhk_mesh::storage::RESTORING;
 use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
+use knhk_mesh::tasks::NewTask;
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
@@ -85,6 +86,41 @@ async fn lost_terms() {
 
     sleep(10 * SECOND).await;
     claim(other).await.unwrap();
+}
+
+simulated!(a_region_gets_its_group_although_the_leader_forgot_its_founder, 1, lost_founder);
+async fn lost_founder() {
+    let cluster = Cluster::start(Layout { regions: 2, has_one_voter: true, ..Layout::of(1) }).await;
+    let leader = cluster.node(0);
+    sleep(10 * SECOND).await;
+
+    // With a key in the mesh, even the empty table of a region is sent in three parts.
+    let task = NewTask::new("").key("key");
+    leader.call(|mesh| async move { mesh.queue("q").add(task).await }).await.unwrap();
+
+    // The leader appoints the founder when it hears that this file exists.
+    let founder = cluster.add(false);
+    while !founder.folder.join("leaders-region.redb").exists() {
+        sleep(SECOND / 200).await;
+    }
+    let snapshot = leader.machine.snapshot().unwrap();
+
+    // The parts leave after about 40, 120 and 200 ms.
+    sleep(SECOND / 8).await;
+    let cut = cluster.lines.impair(&[0], LineFault::Cut);
+    leader.kill();
+    leader.machine.roll_back(&snapshot).unwrap();
+    sleep(10 * SECOND).await;
+    let groups = founder.call(|mesh| async move { Ok::<_, String>(mesh.leaders()) }).await.unwrap();
+    assert!(groups.iter().all(|group| group.region.as_deref() != Some("r1")), "{groups:?}");
+
+    drop(cut);
+    sleep(30 * SECOND).await;
+    let claimed = founder.call(|mesh| async move {
+        let region = mesh.region();
+        region.claim("lock", 10 * SECOND).await.map(drop)
+    });
+    claimed.await.unwrap();
 }
 
 simulated!(a_slow_leader_in_another_region_keeps_its_link, 2, slow_leader);

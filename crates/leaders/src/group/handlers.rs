@@ -92,8 +92,18 @@ impl Voters {
     fn may_recruit(&self, from: NodeKey, group: &GroupId) -> bool {
         let own = self.voter(group.scope()).filter(|voter| voter.log.owner.group == *group);
         let own = own.filter(|voter| voter.members().voter_ids().next().is_some());
-        own.as_ref().is_some_and(|voter| voter.knows(from))
-            || self.context().announcements.is_announced_in(group, from).unwrap_or(own.is_none())
+        if own.as_ref().is_some_and(|voter| voter.knows(from)) {
+            return true;
+        }
+        if let Some(is_announced) = self.context().announcements.is_announced_in(group, from) {
+            return is_announced;
+        }
+        let Some(own) = own else { return true };
+
+        // A leader of the mesh whose disk has gone back may have forgotten that it appointed this
+        // founder, and begins again. Tasks of its lost history would displace those that it sends.
+        let is_mesh_voter = self.context().announced("").is_some_and(|mesh| mesh.names(from));
+        is_mesh_voter && !group.region.is_empty() && own.log.is_half_founded_and_empty()
     }
 
     /// Answers whether the log `id` has the contents that it needs up to the entry `applied`.

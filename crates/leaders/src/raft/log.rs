@@ -344,6 +344,17 @@ impl Log {
         !state.has_table() && state.members().voter_ids().all(|id| id == self.owner.id)
     }
 
+    /// Whether this log is half founded, and has no task or claim of its region so far.
+    pub(crate) fn is_half_founded_and_empty(&self) -> bool {
+        if !self.is_half_founded() {
+            return false;
+        }
+
+        let region = &self.owner.group.region;
+        let table = self.state().with_unapplied();
+        !table.tasks.has_region(region) && !table.has_claims_of(region)
+    }
+
     /// Whether `id` votes, according to the applied entries.
     pub(crate) fn is_voter(&self, id: VoterId) -> bool {
         self.state().applied.last_membership.voter_ids().any(|voter| voter == id)
