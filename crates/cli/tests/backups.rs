@@ -51,3 +51,11 @@ fn an_incomplete_backup_is_kept_and_fails_as_does_its_restore() {
     assert!(said.contains("lacks 1 file, and the claims and tasks"), "{said}");
     assert!(folder.path("new/state.redb").exists());
 }
+
+#[test]
+fn restore_says_that_an_empty_file_is_no_backup() {
+    let folder = Folder::new();
+    let empty = command().args(["restore", &folder.write("empty", "")]).finish();
+    let said = text(&empty.stderr);
+    assert!(!empty.status.success() && said.contains("is not a backup"), "{said}");
+}

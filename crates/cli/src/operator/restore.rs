@@ -127,6 +127,14 @@ fn no_folder() -> Failure {
     Failure::new(Code::Usage, &message, help)
 }
 
+/// Only a backup with keys goes into the default folder. One that cannot be read may have them.
+fn no_folder_for(file: &Path) -> Failure {
+    match backup::inspect(file) {
+        Ok(_) => no_folder(),
+        Err(unreadable) => refused(&unreadable),
+    }
+}
+
 fn occupied(folder: &Path) -> Failure {
     let message = format!("{} holds a node already", folder.display());
     let help =
@@ -141,13 +149,13 @@ fn from_file(
     (file, origin): (&Path, Value),
     json: bool,
 ) -> Result<(), Failure> {
-    // Whatever is wrong with the file is reported below, after what is wrong with the folder.
+    // Whatever is wrong with the file is reported below.
     let contents = backup::inspect(file).ok().flatten();
     let has_keys = contents.is_some_and(|contents| contents.has_keys);
     let folder = match &config.node.data_dir {
         Some(folder) => folder.clone(),
         None if has_keys => socket::default_data_dir().ok_or_else(no_folder)?,
-        None => return Err(no_folder()),
+        None => return Err(no_folder_for(file)),
     };
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
@@ -204,8 +212,7 @@ fn from_file(
         stdout::print_line(&result)?;
         return require_complete(contents, &origin);
     }
-    let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
-    stdout::print_line(&format!("node {node} restored, with {records} records of its own{next}"))?;
+    stdout::print_line(&what_is_restored(&node.to_string(), records, asks))?;
     eprint(&what_is_next(contents, &start, &recover));
     if has_keys && config.file.is_none() {
         eprint(&what_is_missing(&folder).unwrap_or_default());
@@ -286,12 +293,19 @@ fn queues_from_file(
     require_complete(contents, &result)
 }
 
+fn what_is_restored(node: &str, records: u64, asks: bool) -> String {
+    let records = counted(records as usize, "record");
+    let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
+    format!("node {node} restored, with {records} of its own{next}")
+}
+
 fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
     let claims = match contents.and_then(|contents| contents.claims) {
         Some(count) => format!(
-            "The backup has the queues and {}. If the voters are recovered from it, \
-             both are as they were then: tasks that were added later are lost, and those that \
-             were done later can run again.",
+            "The backup has the queues and {}. A recovery begins with the newest copy that it \
+             reaches, and other copies are merged when their nodes return. If no newer one is \
+             left, tasks that were added since the backup are lost. Those that were done since \
+             can run again, unless the recovery reaches a newer copy.",
             counted(count as usize, "claim")
         ),
         None => {
@@ -309,8 +323,10 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
              and claim again:"
         }
         false => {
-            "Start the other members too. Only if claims and tasks still fail a minute \
-             later, run this once. It needs an admin, or operator.key in the folder or with --key:"
+            "Start the other members too. Then wait a minute, unless this node was the only \
+             voter. Only if claims and tasks still fail, run this once. Except on a single voter \
+             or one of its learners, it needs an admin, or operator.key in the folder or with \
+             --key:"
         }
     };
     format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{files}{claims}\n")

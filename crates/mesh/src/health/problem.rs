@@ -315,7 +315,8 @@ pub enum Problem {
     #[error(
         "this node was restored from a backup, and {}. Start the other members, if they are \
          offline. Only if claims still fail once they run, run `knhk-mesh leaders recover \
-         --yes{}` once, on an admin or on the node that has operator.key",
+         --yes{}` once: on a single voter or one of its learners, on an admin, or on the node \
+         that has operator.key",
         if *writes_wait { "writes and claims wait for others" } else { "no leader answers it" },
         if *is_of_region { " --scope region" } else { "" }
     )]

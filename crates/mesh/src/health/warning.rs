@@ -7,11 +7,11 @@ use super::{Quota, QuotaKind};
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Warning {
-    /// This permanent node began with an empty disk, and lacks data that existed when it joined. It
-    /// is not ready meanwhile.
+    /// This permanent node began with an empty disk or a backup, and lacks data that existed when
+    /// it joined. It is not ready meanwhile.
     #[error(
-        "this node began with an empty disk, and is not ready, because it lacks {lacks}. Do not \
-         remove another permanent machine until it is ready"
+        "this node began with an empty disk or a backup, and is not ready, because it lacks \
+         {lacks}. Do not remove another permanent machine until it is ready"
     )]
     #[non_exhaustive]
     InitialSync {

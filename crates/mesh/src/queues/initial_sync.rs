@@ -85,7 +85,11 @@ impl TaskCopy {
 
         let region = region_of(&known);
         let leader = context.name_of(known.leader).await?;
-        let progress = progress(voter.as_deref(), &leader);
+        let progress = if voter.is_none() && known.leader == context.me {
+            "this node was the last leader, and no new one is known".to_owned()
+        } else {
+            progress(voter.as_deref(), &leader)
+        };
         Ok(Verdict::Lacks(format!("its copy of {}: {progress}", tasks_of(region))))
     }
 
