@@ -73,7 +73,9 @@ impl Replaced {
         let marker = self.folder.join(RESTORING);
         let earlier = fs::read_to_string(&marker).ok();
         self.had_queues_marker = earlier.as_deref() == Some(ONLY_QUEUES);
-        if let Some(earlier) = earlier.filter(|_| !self.had_queues_marker) {
+        if !self.had_queues_marker
+            && let Some(earlier) = earlier
+        {
             let is_name =
                 earlier.strip_prefix("replaced-").is_some_and(|it| it.parse::<u64>().is_ok());
             let earlier = self.folder.join(earlier);
