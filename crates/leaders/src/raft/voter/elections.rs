@@ -185,6 +185,9 @@ impl Voter {
         of_leader: Vote<VoterId>,
     ) -> Result<(), RefusalCause> {
         let settings = self.context.settings;
+        // A far leader needs round trips to tell the next successor. A second campaign of this one
+        // meanwhile would win against the one that the leader has chosen.
+        let for_distance = self.election_timeout().await.saturating_sub(settings.silence());
         if self.raft.metrics().borrow().vote != of_leader {
             return Err(RefusalCause::OtherTerm);
         }
@@ -192,7 +195,7 @@ impl Voter {
         // If this election fails, the next one need not wait for the silence.
         let long_ago = Instant::now().checked_sub(settings.silence());
         self.timers.lock().leader_heard = long_ago.unwrap_or_else(Instant::now);
-        self.postpone_campaign(settings.failover / 4);
+        self.postpone_campaign(settings.failover / 4 + for_distance);
         self.raft.trigger().elect().await.map_err(|_| RefusalCause::VoterStopped)
     }
 }
