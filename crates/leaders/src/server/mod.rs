@@ -295,7 +295,8 @@ impl Service {
 /// Whether the caller will rely on an answer or a refusal, instead of asking again.
 fn is_final(answer: Result<&Answer, &RefusalCause>) -> bool {
     match answer {
-        Ok(Answer::No) => false,
+        // The list of offline voters is only a report, and cannot wait for a slow majority.
+        Ok(Answer::No | Answer::Silent(_)) => false,
         Ok(Answer::Outcome(outcome)) => is_final_outcome(outcome),
         Ok(Answer::Outcomes(outcomes)) => outcomes.iter().flatten().any(is_final_outcome),
         Ok(_) => true,
